@@ -1,6 +1,7 @@
 //! Sends and receives JSON messages on a Unix socket, one per line. A message may carry one file descriptor.
 //!
-//! Both the caller and the holder use this file. It limits the length of a line, but does not interpret the messages.
+//! Both the caller and the holder, the process that runs a cluster's VMs and network, use this file. It limits the
+//! length of a line, but does not interpret the messages.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,8 +1,13 @@
-//! Defines the messages between a caller and a holder. They are plain data, and serde maps them directly to JSON.
+//! Defines the messages between a caller and a holder, the process that runs a cluster's VMs and network. They are
+//! plain data, and serde maps them directly to JSON.
 //!
 //! A holder may outlive an upgrade of fleetbox, so the two sides can be from different releases. Any change to these
 //! types therefore requires a higher [`super::PROTOCOL`], unless it only adds a request that callers can do without.
 //! The tests compare every message with its sample in `samples/`, which reveals an accidental change.
+//!
+//! A *durable disk* is one that loses its unflushed writes in a power cut. A crash test *records* the writes to such a
+//! disk, along with *marks*: labels for points in the recording. A *crash state* is one of the disk contents that a
+//! power cut could leave.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -104,8 +109,8 @@ pub(crate) enum Request {
     /// Asks how many KiB each flush of the member's durable disks has written since the last such request.
     FlushSizes { vm: Name },
     /// Records the writes to a durable disk, in the file whose descriptor comes with this message. [`Reply::Done`]
-    /// confirms the start, and [`Reply::Recorded`] follows the last mark. Closing the connection also ends the
-    /// recording.
+    /// confirms the start, and [`Reply::Recorded`] follows the mark that ends the recording. Closing the connection
+    /// also ends the recording.
     Record { vm: Name, disk: String, bytes_max: u64 },
     /// Attaches a NIC to a running member.
     AttachNic { vm: Name, nic: Nic },
@@ -235,7 +240,8 @@ pub(crate) struct HolderStatus {
     pub unconfined: Option<String>,
     /// Whether Landlock restricts such unconfined VMMs to their own files instead.
     pub landlock: bool,
-    /// Whether the holder can give a VM a control NIC. Holders of earlier releases cannot.
+    /// Whether the holder can give a VM a control NIC, over which it reaches the guest agent. Holders of earlier
+    /// releases cannot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub control_nics: bool,
 }

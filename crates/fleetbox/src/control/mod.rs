@@ -6,7 +6,8 @@
 //! 1. A method of `client::Client` builds a `Request`, one of the types in `message`.
 //! 2. `frame` writes it as one line, with a file descriptor if the request needs one, and reads the `Reply`. The holder
 //!    uses `frame` for its side too, but its logic is in `holder/`.
-//! 3. If the holder is too old to understand the request, `released` translates it and the client sends it again.
+//! 3. If the holder is too old to understand the request, `released` translates it into the protocol of that earlier
+//!    release, and the client sends it again.
 //!
 //! Most connections close after the reply. Some stay open, because the request's effect, such as a fault, lasts as long
 //! as the connection. The kernel closes a dead process's connections, so a killed caller leaves no such effect behind.

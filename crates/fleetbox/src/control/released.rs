@@ -1,7 +1,7 @@
-//! Translates messages for a holder that speaks protocol 1, so that VMs which were started before an upgrade can still
-//! be listed, reached and stopped. Nothing here does I/O.
+//! Translates messages for a holder (the process that runs a cluster's VMs and network) that speaks protocol 1, so that
+//! VMs which were started before an upgrade can still be listed, reached and stopped. Nothing here does I/O.
 //!
-//! Two releases use that protocol number, with different messages:
+//! Two releases, named here by their commits, use that protocol number, with different messages:
 //!
 //! - The messages of 0d87953 are a subset of the current ones, so only the number has to change.
 //! - The messages of 1d7dc80 have a different form. Only requests that list, connect to or stop VMs are translated.

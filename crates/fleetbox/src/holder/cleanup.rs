@@ -1,10 +1,13 @@
-//! Removes what a dead holder left behind: its socket, its ephemeral VMs, half-created directories, and its interfaces
-//! in the host's network. This is called *sweeping* a cluster. The holder's processes are already dead by then.
+//! Cleans up after a dead holder, the process that runs a cluster's VMs and network. It removes the holder's socket,
+//! its ephemeral VMs, half-created directories, and the holder's interfaces in the host's network. This is called
+//! *sweeping* a cluster. The holder's processes are already dead by then.
 //!
-//! The holder sweeps as it exits, then its warden does, and later commands sweep in case both were killed. Two locks
-//! make this safe, and nothing is removed without the lock that guards it. The *cluster lock* is held by whoever
-//! creates, boots or removes members. The *holder lock* is held by a running holder, so acquiring it proves that there
-//! is none.
+//! The holder sweeps as it exits, then its parent process (the *warden*) does, and later commands sweep in case both
+//! were killed. Two locks make this safe, and nothing is removed without the lock that guards it. The *cluster lock* is
+//! held by whoever creates, boots or removes members. The *holder lock* is held by a running holder, so acquiring it
+//! proves that there is none.
+//!
+//! The file operations in `optional` treat a missing file or directory as empty or already removed.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -29,7 +32,8 @@ pub(crate) fn sweep_if_free(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
     if !dir.dir().exists() {
         return Ok(Vec::new());
     }
-    // The Go fleetbox shares the state directory. Do not create lock files in a cluster that only it has used.
+    // The Go fleetbox, a separate tool, uses the same state directory and layout. Do not create lock files in a cluster
+    // that only it has used.
     if !dir.lock().exists() && !crate::store::go_tool::members(dir)?.is_empty() {
         return Ok(Vec::new());
     }
@@ -53,8 +57,8 @@ pub(crate) fn sweep(dir: &ClusterPaths) -> Result<()> {
     }
 }
 
-/// Removes the host's interface to a dead holder's network. The kernel normally does that, but a socket that some
-/// program still has open keeps the network namespace alive, and with it the interface.
+/// Removes the host's network interface (its *link*) to a dead holder's network. The kernel normally does that, but a
+/// socket that some program still has open keeps the network namespace alive, and with it the interface.
 ///
 /// A failure is only logged: a process that lacks the privileges to remove the interface cannot have created it.
 fn remove_links(dir: &ClusterPaths) {
@@ -110,8 +114,8 @@ pub(crate) fn remove_if_empty(dir: &ClusterPaths) -> Result<()> {
 }
 
 /// Removes the subdirectories of `dir` whose creation or removal was interrupted, and returns their paths. Both
-/// operations go through a rename, so these are recognizable by their temporary names. If `dir` is a cluster's
-/// directory, the caller must hold the cluster lock.
+/// operations go through a rename, so these are recognizable by their temporary names, which begin with
+/// `STAGING_PREFIX` or `GONE`. If `dir` is a cluster's directory, the caller must hold the cluster lock.
 pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut removed = Vec::new();
     for entry in optional::entries(dir)? {
@@ -128,7 +132,7 @@ pub(crate) fn remove_half_made(dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Whether the directory contains only the cluster's own files. Their names always contain a dot, and VM names never
-/// do. Going by name also protects anything that a user has put in a member's place, such as a link.
+/// do. Going by name also protects anything that a user has put in a member's place, such as a symbolic link.
 fn has_no_members(dir: &ClusterPaths) -> Result<bool> {
     let is_cluster_file = |name: OsString| name.as_encoded_bytes().contains(&b'.');
     Ok(optional::entries(dir.dir())?.into_iter().all(|entry| is_cluster_file(entry.file_name())))

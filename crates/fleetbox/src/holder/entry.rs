@@ -1,7 +1,8 @@
 //! The hook that runs before `main` in every executable that links this library.
 //!
-//! fleetbox starts a holder by re-executing the current program, which may be any test binary. If `sys::reexec` finds
-//! that this process was started that way, the hook takes over and `main` never runs. Otherwise it returns immediately.
+//! fleetbox starts a holder, the process that runs a cluster's VMs and network, by re-executing the current program,
+//! which may be any test binary. If `sys::reexec` finds that this process was started that way, the hook takes over and
+//! `main` never runs. Otherwise it returns immediately.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

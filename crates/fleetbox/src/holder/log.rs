@@ -1,5 +1,5 @@
-//! The holder's logger. It writes each of this library's log records as one timestamped line to standard error, which
-//! is redirected to `holder.log`.
+//! The logger of the holder, the process that runs a cluster's VMs and network. It writes each of this library's log
+//! records as one timestamped line to standard error, which is redirected to `holder.log`.
 
 use std::io::Write;
 use std::time::SystemTime;

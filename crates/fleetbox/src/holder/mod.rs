@@ -69,6 +69,7 @@ pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
     process::ignore_sigpipe();
     let start: fn(HolderConfig, &UnixStream) -> Result<StartOutcome> = match role {
         Role::Warden => warden::start_holder,
+        // Without namespaces, the warden re-executes the program in this role instead of forking.
         Role::Holder => |config, _| warden::become_holder(config),
         // This never returns, so nothing below applies to a VMM.
         Role::Vmm => backend::run_vz_vmm(control),

@@ -1,5 +1,6 @@
-//! Drops the Linux capabilities that the holder and its warden do not need. Capabilities are per thread, and a new
-//! thread inherits its creator's, so each thread drops what it can once it has started those that need more.
+//! Drops the Linux capabilities that are not needed by the holder (the process that runs a cluster's VMs and network)
+//! or by its warden (the parent process that cleans up after it). Capabilities are per thread, and a new thread
+//! inherits its creator's, so each thread drops what it can once it has started those that need more.
 //!
 //! | Who | Keeps | In order to |
 //! |---|---|---|

@@ -1,10 +1,12 @@
 //! Carries out one control request by calling [`HolderState`]. `server.rs` accepts the connection and sends the final
 //! reply.
 //!
-//! Most requests finish right away. Others *last* as long as their connection, such as a hold, a fault, an
-//! outage or a capture. For these, the holder starts the effect, sends a first reply, waits for the caller to hang up,
-//! and then ends the effect. A caller that crashes therefore leaves no fault behind. [`wait_for_hangup`] is the common
-//! piece.
+//! Most requests finish right away. Others *last* as long as their connection, such as a fault, an outage, a capture,
+//! or a *hold*, which keeps the holder process and its VMs alive. For these, the holder starts the effect, sends a
+//! first reply, waits for the caller to hang up, and then ends the effect. A caller that crashes therefore leaves no
+//! fault behind. [`wait_for_hangup`] is the common piece.
+//!
+//! The `frames` parameter is the connection to the caller, which carries JSON messages rather than network frames.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -55,6 +57,7 @@ pub(super) async fn answer(
         Request::Fault { fault, network } => {
             serve_fault(frames, state, fault, network).await?;
         }
+        // The caller serves a remote user, and forwards these ports to that user's host for as long as it lives.
         Request::Lend { vm, ports } => {
             state.lend(&vm, &ports).await;
             if frames.send(&Reply::Done, None).await.is_ok() {
@@ -80,6 +83,7 @@ pub(super) async fn answer(
                 disks.iter().flat_map(|disk| disk.take_flush_sizes_kib()).collect(),
             );
         }
+        // Records a disk's writes for a crash test. The second reply comes when the recording has ended.
         Request::Record { vm, disk, bytes_max } => {
             let finished = state
                 .durable_disk(&vm, &disk)?
@@ -115,6 +119,7 @@ pub(super) async fn answer(
         Request::RouteToHost => state.route_to_host().await?,
         Request::Save { members } => reply = Reply::Saved(state.save(members, None).await?),
         Request::SaveEarly { members } => {
+            // Check before the first reply, so that the caller does not prepare guests that cannot be saved.
             state.savable(&members)?;
             frames.send(&Reply::Done, None).await?;
             // The save can begin while the caller is still preparing the guests. The caller sends `true` when they are
@@ -153,6 +158,7 @@ async fn act(state: &HolderState, vm: &Name, action: MemberAction) -> Result<()>
             state.durable_disk(vm, &disk)?.show(log, shown).await
         }
         MemberAction::NoteClockJump { by_ms } => {
+            // The caller has moved the clock itself. Only check that the VM is running, and record the event.
             state.machine(vm)?;
             state.note(Some(vm), TimelineEvent::ClockJump { by_ms });
             Ok(())
@@ -176,6 +182,7 @@ pub(super) async fn hold(frames: &mut Frames, state: &HolderState, holding: Hold
                         break;
                     }
                 }
+                // A caller that reads too slowly misses some events, but keeps its hold.
                 Err(tokio::sync::broadcast::error::RecvError::Lagged(_)) => {}
                 Err(tokio::sync::broadcast::error::RecvError::Closed) => break,
             },

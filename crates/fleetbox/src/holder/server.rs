@@ -1,8 +1,10 @@
-//! The holder's main loop. It accepts connections on the control socket, checks who is connecting, reads one request
-//! from each, and sends the reply. `request.rs` carries out the requests.
+//! The main loop of the holder, the process that runs a cluster's VMs and network. It accepts connections on the
+//! control socket, checks who is connecting, reads one request from each, and sends the reply. `request.rs` carries out
+//! the requests.
 //!
 //! A caller keeps the holder alive by keeping a connection open, which is called a *hold*. The loop ends when no holds
-//! and no detached VMs remain, or on a `Close` request or SIGTERM. The holder then kills its VMs and cleans up.
+//! and no *detached* VMs (which keep running without a hold) remain, or on a `Close` request or SIGTERM. The holder
+//! then kills its VMs and cleans up.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -90,9 +92,10 @@ pub(super) async fn serve(
     state.note(None, TimelineEvent::HolderEnded);
     tokio::time::sleep(EXIT_DELAY).await;
 
-    // The warden also sweeps afterwards, but it may have been killed. A sweep needs both the cluster lock and the
-    // holder lock, and another process may be removing the last member right now. Releasing the holder lock first
-    // ensures that whichever of the two comes later finds both locks free.
+    // Remove the ephemeral VMs and other leftovers. The warden, this process's parent, does so too, but it may have
+    // been killed. This sweep needs both the cluster lock, which guards changes to the members, and the holder lock,
+    // and another process may be removing the last member right now. Releasing the holder lock first ensures that
+    // whichever of the two comes later finds both locks free.
     drop(lock);
     if let Err(e) = cleanup::sweep_if_free(dir) {
         log::warn!("cannot remove what is left: {}", e.report());

@@ -1,5 +1,6 @@
-//! The warden is the holder's parent process. It starts the holder, waits for it to exit, and removes what it left
-//! behind, so that even a holder that is killed with SIGKILL leaks nothing. The warden runs no VMs itself.
+//! The warden is the parent of the holder, the process that runs a cluster's VMs and network. It starts the holder,
+//! waits for it to exit, and removes what it left behind, so that even a holder that is killed with SIGKILL leaks
+//! nothing. The warden runs no VMs itself.
 //!
 //! With namespaces, the warden forks the holder as PID 1 of a PID namespace, and the kernel kills the holder's
 //! processes when it dies. Without them, the holder leads a process group, which the warden kills. In that case the

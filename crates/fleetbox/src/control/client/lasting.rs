@@ -1,9 +1,9 @@
 //! The requests whose effect lasts as long as their connection: outages, power cuts, stalled flushes, captures,
 //! recordings and lent ports.
 //!
-//! The holder replies once to confirm that the effect has begun, and the method returns a *hold*, which owns the open
-//! connection. Dropping the hold ends the effect. Most holds can also wait for a second reply, which reports the
-//! result.
+//! The holder, the process that runs a cluster's VMs and network, replies once to confirm that the effect has begun,
+//! and the method returns a *hold*, which owns the open connection. Dropping the hold ends the effect. Most holds can
+//! also wait for a second reply, which reports the result.
 
 use std::os::fd::BorrowedFd;
 
@@ -70,7 +70,8 @@ impl Client {
         expect_reply!(reply, Reply::Done => OutageHold { frames })
     }
 
-    /// Stalls the members' durable disks at the flush that `aim` selects, until the returned [`StallHold`] is dropped.
+    /// Stalls the members' durable disks (those that lose unflushed writes in a power cut) at the flush that `aim`
+    /// selects, until the returned [`StallHold`] is dropped.
     pub(crate) async fn stall_flush(
         &self,
         vms: Vec<Name>,
@@ -109,7 +110,7 @@ impl StallHold {
     }
 }
 
-/// A recording that lasts until its last mark, or until this is dropped.
+/// A recording that lasts until the caller adds the end mark to it, or until this is dropped.
 #[derive(Debug)]
 pub(crate) struct RecordingHold {
     frames: Frames,

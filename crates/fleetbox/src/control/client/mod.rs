@@ -1,4 +1,5 @@
-//! The caller's side of the holder protocol. [`Client`] has one method for each request.
+//! The caller's side of the protocol with a holder, the process that runs a cluster's VMs and network. [`Client`] has
+//! one method for each request.
 //!
 //! A method builds its request, `transport` delivers it on a new connection, and the method checks that the reply is of
 //! the expected kind. Some requests stay in effect for as long as their connection is open. They return a *hold*, a
@@ -99,6 +100,8 @@ impl Client {
 
     /// Boots a member, unless it is already running.
     pub(crate) async fn boot(&self, plan: BootPlan) -> Result<()> {
+        // If this process serves a remote caller, it forwards these ports to that caller's host. Tell the holder first,
+        // so that it stops using them when this process exits.
         let lent_ports = plan.lent_ports.as_deref().unwrap_or_default();
         self.lend(&plan.vm, lent_ports).await.map_err(lost)?;
         self.request_done(Request::Boot { plan: Box::new(plan) }, HOLDER_BOOT).await.map_err(lost)
@@ -277,7 +280,8 @@ pub(crate) struct FaultHold {
     _connection: Frames,
 }
 
-/// Keeps a holder alive. The holder exits when the last hold is dropped, unless one of its members is detached.
+/// Keeps a holder alive. The holder exits when the last hold is dropped, unless one of its members is detached, which
+/// lets it run without a hold.
 #[derive(Debug)]
 pub(crate) struct Hold {
     frames: Frames,

@@ -1,4 +1,5 @@
-//! Delivers one request to a holder: connects, sends the request, and waits for the first reply.
+//! Delivers one request to a holder, the process that runs a cluster's VMs and network: connects, sends the request,
+//! and waits for the first reply.
 //!
 //! A holder may have been started by an earlier release. If it rejects the protocol version, the request is translated
 //! and sent again. This file also turns I/O errors into errors that say whether the holder is absent, dead or hung.
@@ -113,6 +114,7 @@ impl Client {
     }
 
     async fn open_socket(&self) -> io::Result<UnixStream> {
+        // For a holder on another host, the tunnel relays one end of a local socket pair.
         if let Some(tunnel) = &self.tunnel {
             let (client_end, holder_end) = UnixStream::pair()?;
             tunnel(holder_end.into_std()?);

@@ -1,4 +1,4 @@
-//! The holder's end of a VM's control NIC, over which it reaches the guest agent.
+//! The host's end of a VM's *control NIC*: a hidden NIC that leads to the guest agent, which runs commands without SSH.
 //!
 //! A link is a network of its own with just that VM on it. No other VM, host program or fault can therefore touch it.
 //! It is of the same kind as the cluster's network, because a VMM takes only one kind of descriptor.
@@ -60,6 +60,7 @@ async fn private_switch() -> io::Result<ControlNic> {
     let mac = address::mac(agent::MAC).ok_or(io::ErrorKind::InvalidData)?;
     let port = Port { tap: PORT, mac, address: *agent::ADDRESS.ip(), open: false };
     switch.change_port(PortChange::Add, port).await?;
+    // The port is not detached, so it carries frames at once.
     let guest_end = switch.port(PORT, false)?;
     Ok(ControlNic { link: AgentLink::Switch(switch), guest_end })
 }

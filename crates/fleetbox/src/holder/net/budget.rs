@@ -1,7 +1,8 @@
-//! Limits how many flows and DNS queries are served at once, in total and per member.
+//! Limits how many flows (TCP connections and UDP or ping exchanges) and DNS queries are served at once, in total and
+//! per member.
 //!
-//! Each one costs the holder file descriptors. Without limits, one guest could use up the descriptors that the other
-//! guests and the holder's callers need.
+//! Each one costs file descriptors in the holder, the process that runs a cluster's VMs and network. Without limits,
+//! one guest could use up the descriptors that the other guests and the holder's callers need.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,7 +1,7 @@
 //! Opens outbound TCP connections for guests, and checks destinations against the egress policy.
 //!
-//! The connections are ordinary sockets of the holder, so the host's forwarding and firewall settings never need to
-//! change.
+//! The connections are ordinary sockets of this process (the holder), so the host's forwarding and firewall settings
+//! never need to change.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -87,7 +87,8 @@ impl EgressProxy {
         let Some(proxy) = &self.resolver.host_proxy else {
             return TcpStream::connect(destination).await;
         };
-        // A placeholder address leads nowhere, so give the proxy the name behind it.
+        // The DNS server makes up a placeholder address for a name that the host cannot resolve. It leads nowhere, so
+        // give the proxy the name behind it.
         if let IpAddr::V4(address) = address
             && let Some(name) = proxy.name_of(address)
         {

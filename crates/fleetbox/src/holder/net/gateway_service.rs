@@ -1,8 +1,8 @@
 //! Serves the gateway's requests for DNS answers and for TCP, UDP and ping sockets.
 //!
 //! The gateway handles packets on the switch's thread, and knows no policy. Each of its requests gets an async task
-//! here, which checks the member's budget and egress policy, and replies with an answer or a connected socket. The
-//! gateway then moves the data itself.
+//! here, which checks the member's budget (its limit on concurrent flows or queries) and egress policy, and replies
+//! with an answer or a connected socket. The gateway then moves the data itself.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -99,7 +99,8 @@ impl GatewayRequestHandler {
             return self.reply(make_answer(Err(io::ErrorKind::QuotaExceeded.into())));
         };
         let names = self.proxy.destination_names(member, to).await;
-        // For a remote caller, a host port maps to another port on this host. The policy still applies to `to`.
+        // If the test runs on another host, a port of that host is reached through a local port that forwards to it.
+        // The policy still applies to `to`.
         let target = self.proxy.resolver.rules.borrow().target(member, to);
         // This is the policy check. `biased` polls it first, so no packet is sent to a refused destination. It also
         // cancels the attempt if the policy changes while connecting.

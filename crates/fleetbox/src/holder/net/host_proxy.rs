@@ -2,7 +2,8 @@
 //!
 //! Such a host may be unable to resolve public names, but a guest needs an address to connect to. So the DNS server
 //! gives it a placeholder address. When the guest connects there, `egress` maps the address back to the name, and opens
-//! a tunnel with `CONNECT` (RFC 9110, 9.3.6). Those callers also enforce the egress policy.
+//! a tunnel with `CONNECT` (RFC 9110, 9.3.6). The DNS server and `egress` also enforce the egress policy, so this file
+//! does not.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,11 +1,13 @@
-//! A request/reply channel to the snapshot helper in a guest, used to save a VM and to give a fork its identity.
+//! A request/reply channel to the *helper*, a guest program that is saved in each snapshot. It gives a *fork*, a VM
+//! restored from the snapshot, its own name, addresses and host key.
 //!
 //! It has to work before a fork has addresses of its own. Each message is therefore JSON in one Ethernet frame with a
 //! dedicated ethertype, sent directly to the guest's port, so that no address, route or firewall rule of the guest or
 //! the cluster affects it. The requests themselves are defined by `holder/state/`.
 //!
-//! The helper listens on the control NIC if the guest agent runs, because a test may take the main NIC down. Otherwise
-//! it listens on the main NIC. A channel therefore sends on both, until a reply shows which one it is.
+//! The helper listens on the control NIC, the guest agent's private link to the host, if that agent runs, because a
+//! test may take the main NIC down. Otherwise it listens on the main NIC. A channel therefore sends on both, until a
+//! reply shows which one it is.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -36,10 +38,11 @@ pub(crate) struct IdentitySocket {
     /// Sends a payload to the given port. The kernel network and the switch do this differently.
     pub send: fn(BorrowedFd<'_>, u32, &[u8]) -> io::Result<()>,
     pub port: u32,
+    /// On a switch, dropping this closes the switch's end of the socket.
     pub guard: Option<IdentityChannelGuard>,
 }
 
-/// An [`IdentitySocket`] that the runtime waits for.
+/// An [`IdentitySocket`] that is registered with tokio. There is one such *line* for each NIC that the channel tries.
 #[derive(Debug)]
 struct HelperLine {
     socket: AsyncFd<OwnedFd>,

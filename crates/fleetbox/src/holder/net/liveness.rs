@@ -13,7 +13,8 @@ use crate::model::address::HOST_MAC;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Network {
-    /// Sends an ARP probe to the guest at `port`, and returns whether it sends any frame in time.
+    /// Sends an ARP probe to the guest at the bridge or switch port `port`, and returns whether the guest sends any
+    /// frame in time.
     pub(crate) async fn is_alive(&self, port: u32, guest: Ipv4Addr) -> io::Result<bool> {
         // A probe with no sender address (RFC 5227) leaves the guest's ARP cache unchanged, and needs no route back.
         let probe = ArpRepr::EthernetIpv4 {
@@ -26,7 +27,8 @@ impl Network {
         let mut message = vec![0; probe.buffer_len()];
         probe.emit(&mut ArpPacket::new_unchecked(&mut message));
 
-        // Any frame shows that the guest is running, so watching the port's counter is enough.
+        // Any frame shows that the guest is running, so it is enough to watch `sent`, which counts the frames from the
+        // guest.
         let sent_before = self.counts(port).await?.sent;
         self.send_arp(port, message).await?;
         let deadline = Instant::now() + REPLY_TIMEOUT;

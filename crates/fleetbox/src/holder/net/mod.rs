@@ -1,8 +1,9 @@
 //! A cluster's network: it carries frames between guests, applies network faults, and gives guests DNS and access to
 //! the outside. It is independent of VMMs and images.
 //!
-//! The holder uses it through `network`, which hides the choice between a kernel bridge (`linux`, stubbed out by
-//! `no_kernel` on other systems) and a userspace `switch`. A guest's frame takes this path:
+//! The holder, the process that runs a cluster's VMs and network, uses it through `network`, which hides the choice
+//! between a kernel bridge (`linux`, stubbed out by `no_kernel` on other systems) and a userspace `switch`. A guest's
+//! frame takes this path:
 //!
 //! 1. It enters the bridge or the switch at the guest's `port`, where its source addresses are checked.
 //! 2. The faults in `fault_config` may drop it, or send it through the queues of `impairment`.

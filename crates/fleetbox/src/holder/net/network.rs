@@ -1,7 +1,8 @@
-//! The holder's interface to a cluster's network: ports for guests, sockets to guests, captures and faults.
+//! The interface to a cluster's network: ports for guests, sockets to guests, captures and faults.
 //!
-//! Most methods forward to the kernel network if the cluster has one, and to the switch otherwise. The switch always
-//! exists, because its thread also runs the gateway, so a few operations go to both.
+//! Most methods forward to the *kernel network* (a Linux bridge in a namespace) if the cluster has one, and to the
+//! userspace *switch* otherwise. The switch always exists, because its thread also runs the *gateway*, the guests' NAT
+//! router, so a few operations go to both.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -34,7 +35,7 @@ pub(crate) struct Network {
     kernel: Option<KernelNetwork>,
 }
 
-/// The gateway's requests to the holder, and the sender for the replies.
+/// The gateway's requests for DNS answers and outbound sockets, and the sender for the replies.
 #[derive(Debug)]
 pub(crate) struct GatewayRequests {
     pub asks: Receiver<GatewayRequest>,
@@ -89,7 +90,7 @@ impl Network {
     }
 
     /// Creates a disconnected port. Until [`Network::join`], its guest only receives the frames of an
-    /// [`IdentityChannel`](super::IdentityChannel).
+    /// [`IdentityChannel`](super::IdentityChannel), which gives a restored guest its own addresses.
     pub(crate) async fn detached_port(&self, number: u32) -> Result<OwnedFd> {
         match &self.kernel {
             Some(kernel) => kernel.detached_tap(number).await,

@@ -2,6 +2,8 @@
 //!
 //! Faults can overlap and heal in any order, so that state is computed from all of them each time. Nothing here does
 //! I/O.
+//!
+//! The field `tap` is a port's number, which also encodes its network. *Egress* is traffic that leaves the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -130,11 +132,13 @@ pub(super) fn network_config<'a>(
                     ends.retain(|(end, _)| is_impaired(end));
                 }
                 for (end, from) in ends {
+                    // A booting member's link cannot be impaired yet. The faults are combined again once it runs.
                     let Some(placement) =
                         placements.get(end.as_str()).filter(|placement| placement.is_running)
                     else {
                         continue;
                     };
+                    // Each port to impair, with the MAC address of the only sender to affect, if there is a peer.
                     let ports: Vec<(&Port, Option<Mac>)> = match from {
                         None => placement.ports.iter().map(|port| (port, None)).collect(),
                         Some(from) => {
@@ -192,7 +196,8 @@ pub(super) fn disk_impairment<'a>(
     combined
 }
 
-/// The combined impairment of each slot of the VM's extra disks. Unimpaired slots are omitted.
+/// The combined impairment of each slot of the VM's extra disks. A disk has one slot for each of its controllers.
+/// Unimpaired slots are omitted.
 pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
     faults: impl Fn() -> I,
     plan: &BootPlan,

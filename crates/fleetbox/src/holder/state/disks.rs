@@ -1,4 +1,5 @@
-//! Attaches, detaches and grows the disks of a running member, and looks up its durable disks.
+//! Attaches, detaches and grows the disks of a running member, and looks up its *durable* disks, which lose their
+//! unflushed writes in a power cut.
 //!
 //! Each change also updates the member's boot plan, so that it survives a snapshot or another boot. Disk files are
 //! never created or removed here.
@@ -52,7 +53,7 @@ impl HolderState {
 
     /// Changes the plan, and applies the faults to its disks. Returns an error if the VM has ended meanwhile.
     async fn change_plan(&self, vm: &Name, change: impl FnOnce(&mut BootPlan)) -> Result<()> {
-        // Backend calls on a VM that has ended succeed without effect, so the caller's success proves nothing yet.
+        // Backend calls on a VM that has ended succeed without effect, so check that it is still running.
         self.machine(vm)?;
         if let Some(member) = self.lock().members.get_mut(vm) {
             change(&mut member.plan);

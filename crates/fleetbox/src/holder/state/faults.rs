@@ -210,7 +210,8 @@ impl HolderState {
                 network: network.as_ref().map(|(_, number)| *number),
             })
         };
-        // Publish the rules before any step that can fail. `lent_ports` relies on this to withdraw a port.
+        // Publish the egress rules before any step that can fail. They also list the host ports that a guest may reach,
+        // and a port that is withdrawn must become unreachable even after an error.
         let rules = rules(active(), &placements);
         self.rules.send_if_modified(|current| {
             let differs = *current != rules;
@@ -218,8 +219,8 @@ impl HolderState {
             differs
         });
         let mut network = network_faults.apply(&network_config(active(), &placements)).await;
-        // An exiting VM's tap disappears before its end is recorded. Retry with fresh placements until they no longer
-        // include that member.
+        // An exiting VM's tap disappears before its end is recorded. Retry with a fresh list of members until it no
+        // longer includes that one.
         let mut backoff = timeouts::GONE_POLL;
         let began = Instant::now();
         while is_gone(&network) && began.elapsed() < timeouts::GONE {
@@ -253,6 +254,7 @@ impl HolderState {
                     unplugged: Some(BTreeSet::new()),
                 },
             };
+            // This is the root disk, which has no name and one controller. Extra disks follow, by slot.
             let disk = disk_impairment(faults(), vm.as_str(), None, 0);
             if state.disk != Some(disk) {
                 let set = state.machine.set_disk(disk).await;
@@ -334,6 +336,7 @@ impl HolderState {
         inner.members.iter().filter_map(running).collect()
     }
 
+    /// The addresses, ports and egress rules of each member that is booting or running.
     fn placements(&self) -> MemberPlacements {
         let inner = self.lock();
         inner
@@ -345,6 +348,7 @@ impl HolderState {
 }
 
 impl Member {
+    /// Returns `None` if the member has ended. `lent` lists the host ports that remote callers have added or withdrawn.
     fn placement(&self, lent: Option<&LentPorts>) -> Option<MemberPlacement> {
         let is_running = match self.phase {
             Phase::Running(_) => true,
@@ -378,7 +382,7 @@ pub(super) fn ports(plan: &BootPlan, mut new_port: impl FnMut(u8) -> u32) -> Res
     nics.map(|nic| port(nic, plan.allow_foreign_senders, &mut new_port)).collect()
 }
 
-/// Builds the port for one NIC. If the NIC has no IP address, the guest may send from any address.
+/// Builds the port for one NIC. If `is_open` is set or the NIC has no IP address, the guest may send from any address.
 pub(super) fn port(
     (network, mac, address): (u8, &String, Option<Ipv4Addr>),
     is_open: bool,

@@ -1,8 +1,9 @@
-//! Counts the holds that keep members and the holder alive.
+//! Counts the *holds*: open connections with which callers keep a member alive, or just the holder, the process that
+//! runs a cluster's VMs and network.
 //!
-//! The connection that started the holder has a hold until it closes, as does any that requests one.
-//! A member is killed when its last hold is released, unless it is
-//! detached. The holder exits once there are neither holds nor detached members.
+//! The connection that started the holder has a hold until it closes, as does any that requests one. A member is killed
+//! when its last hold is released, unless it is *detached*, which lets it run without one. The holder exits once there
+//! are neither holds nor detached members.
 
 use std::sync::Arc;
 
@@ -46,6 +47,7 @@ impl Drop for HoldGuard {
 impl HolderState {
     /// Keeps the holder alive, and the member if one is named. `None` if the holder is exiting already.
     pub(in crate::holder) fn hold(self: &Arc<Self>, vm: Option<Name>) -> Option<HoldGuard> {
+        // Check and count in one step, so that no hold is granted after the holder has begun to exit.
         let held = self.keep_alive.send_if_modified(|keep_alive| {
             if !keep_alive.closing {
                 keep_alive.holds += 1;

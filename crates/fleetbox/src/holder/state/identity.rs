@@ -1,9 +1,10 @@
-//! Builds the requests that give a restored guest its new identity. `save` sends them.
+//! Builds the requests that give a restored guest its new identity: host name, host key, machine ID and addresses.
+//! `save` sends them.
 //!
-//! A request must fit into one Ethernet frame, and the helper that receives it is part of the snapshot, so it may come
-//! from an earlier release. That helper attempts every step for every request, and a step whose fields are missing
-//! fails before it changes anything. A large identity can therefore be split into several requests, as long as the
-//! sender ignores the failures of steps that a request was not meant for.
+//! A request must fit into one Ethernet frame, and is received by a helper program in the guest. The helper is part of
+//! the snapshot, so it may come from an earlier release. It attempts every step for every request, and a step whose
+//! fields are missing fails before it changes anything. A large identity can therefore be split into several requests,
+//! as long as the sender ignores the failures of steps that a request was not meant for.
 
 use serde_json::{Value, json};
 
@@ -25,7 +26,8 @@ fn fits(request: &Value) -> bool {
     request.to_string().len() <= IDENTITY_REQUEST_BYTES_MAX
 }
 
-/// Whether the guest was saved together with its peers, and keeps all its addresses.
+/// Whether the guest was saved together with its peers, which are its `fellows`, and keeps all its addresses. This is
+/// never true with the oldest helper.
 pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
     let mut nics = identity.nics.iter();
     !identity.fellows.is_empty()
@@ -39,7 +41,7 @@ pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
 pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'static str])>> {
     let mut full_request = json!(identity);
     let remove = |request: &mut Value, field| request.as_object_mut()?.remove(field);
-    // Each frame has the token already.
+    // The token authenticates the host to the helper. The channel adds it to each frame, so the request needs no copy.
     remove(&mut full_request, "token");
     full_request["what"] = "become".into();
     full_request["entropy"] = random::hex::<ENTROPY_BYTES>()?.into();

@@ -1,4 +1,4 @@
-//! Tracks the host ports that remote callers lend to members.
+//! Tracks *lent* ports: ports on a remote caller's own host that members may connect to.
 //!
 //! Connections to a lent port are routed to a loopback port of the caller's `fleetbox serve`. Once that process exits,
 //! any other program may bind the same port number, so the route must be withdrawn.
@@ -15,7 +15,7 @@ type LentPort = (u16, u16);
 pub(super) struct LentPorts {
     /// In the order of lending.
     active: Vec<LentPort>,
-    /// Ports to ignore in the boot plan, which still lists them, for example across a reboot.
+    /// Ports whose lender is gone. The member's boot plan may still list them, and is used again after a reboot.
     withdrawn: BTreeSet<LentPort>,
 }
 
@@ -42,7 +42,8 @@ impl HolderState {
 
     async fn change_lent(&self, vm: &Name, change: impl FnOnce(&mut LentPorts)) {
         change(self.lock().lent.entry(vm.clone()).or_default());
-        // A warning is enough, because the gateway gets its rules before any step that can fail.
+        // Applying the faults also recomputes the egress rules, which contain the lent ports. A warning is enough,
+        // because the gateway gets those rules before any step that can fail.
         if let Err(e) = self.apply_faults(&mut *self.faults.lock().await).await {
             log::warn!(
                 "cannot apply the faults after a change of a remote caller's host ports: {}",

@@ -2,6 +2,9 @@
 //!
 //! `boot` registers the member, prepares its ports and starts the VMM. `supervise` then spawns one task per VMM, which
 //! handles resets and records the end. Code that stops a member only kills the VMM, and leaves the rest to that task.
+//!
+//! A member keeps running while a caller *holds* it through an open connection, or if it is *detached*. It is *away*
+//! during an *outage*: a temporary power cut, after which it boots again.
 
 use std::sync::Arc;
 
@@ -68,7 +71,8 @@ impl HolderState {
                 self.note(Some(&vm), event);
                 self.supervise(&plan, ports, machine.into(), memory);
                 // If the last hold was released during the boot, there was no VM to kill yet. After an outage,
-                // `end_outage` makes this check, because a detached member must first be detached again.
+                // `end_outage` makes this check, because the member's end has cleared `detached`, which must be set
+                // again first.
                 if !was_away {
                     self.kill_if_unheld(&vm);
                 }
@@ -141,6 +145,7 @@ impl HolderState {
         ports: &[Port],
     ) -> Result<Box<dyn BackendVm>> {
         if let Some(restore) = &plan.restore {
+            // The VM maps the snapshot's memory file. This lock keeps the snapshot from being removed meanwhile.
             let snapshot_lock = lock::try_share(&restore.memory)?;
             if let Some(member) = self.lock().members.get_mut(&plan.vm) {
                 member.snapshot = snapshot_lock;
@@ -153,7 +158,7 @@ impl HolderState {
         }
         let control_end = control_nic.map(|nic| nic.guest_end);
         let machine = backend::boot(plan, &self.network, &numbers, control_end).await?;
-        // The token is empty if the backend has no real guest, and thus no snapshot helper.
+        // The token is empty if the backend has no real guest, and thus no helper program to receive an identity.
         if let Some(restore) = plan.restore.as_ref().filter(|it| !it.identity.token.is_empty()) {
             self.apply_identity_or_kill(&plan.vm, &*machine, &numbers, restore).await?;
         }
@@ -197,10 +202,12 @@ impl HolderState {
                 tokio::select! {
                     why = end => break why.unwrap_or_default(),
                     Ok(()) = resets.changed() => {
+                        // The button's previous state tells whether this reset was requested.
                         let button = state.set_reset_button(&vm, ResetButton::Released);
                         if let Err(e) = reset_watch.note_reset(button) {
                             log::warn!("cannot tell why {vm} has reset: {e}");
                         }
+                        // A VMM always restarts the same kernel, so it is replaced if the disk now selects another.
                         if let Some(plan) = state.new_plan_after_reset(&vm).await
                             && let Ok(machine) = state.machine(&vm)
                         {
@@ -225,8 +232,8 @@ impl HolderState {
     /// because it may be started again.
     pub(super) async fn remove_if_done(&self, vm: &Name) {
         if self.keep_alive.borrow().is_over() {
-            // The exiting holder sweeps these members itself. Taking the lock now could recreate the cluster directory
-            // after the sweep has removed it.
+            // The holder is exiting, and removes these members in its final sweep. Taking the lock now could recreate
+            // the cluster directory after the sweep has removed it.
             return;
         }
         let removed = async {
@@ -296,7 +303,8 @@ impl HolderState {
     }
 }
 
-/// Takes the holder's own share of the VM's memory reservation, since the VM outlives the share that its start has.
+/// Takes a shared lock on the VM's memory reservation, which only counts while some process has one. The process that
+/// starts the VM has one too, but the VM outlives it.
 pub(super) fn hold_reservation(plan: &BootPlan) -> Result<Option<Reservation>> {
     plan.memory.as_deref().map(|path| memory::hold(path, plan.memory_mib, plan.cpus)).transpose()
 }

@@ -57,7 +57,8 @@ pub(super) fn archive(console: &Path, earlier: &Path) -> Result<()> {
         if length == 0 {
             return Ok(());
         }
-        // The skipped part becomes a hole of the same size, because console marks are byte offsets.
+        // The skipped part becomes a hole of the same size, because callers remember positions in the console as byte
+        // offsets.
         let skipped_bytes = length.saturating_sub(BYTES_MAX);
         let mut to = nofollow::open_file(earlier, OFlags::WRONLY | OFlags::CREATE)?;
         from.seek(SeekFrom::Start(skipped_bytes))?;

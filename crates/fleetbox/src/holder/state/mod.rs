@@ -1,4 +1,5 @@
-//! The holder's shared state: the cluster's members, its active faults, and the holds that keep the holder alive.
+//! The shared state of the holder, the process that runs a cluster's VMs and network: its members, its active faults,
+//! and the *holds*, which are open connections that keep the holder alive.
 //!
 //! `holder/request.rs` turns each control request into calls on [`HolderState`], so nothing here knows how requests
 //! arrive. A typical method looks up the member, calls its backend or the network, updates the member, and adds an
@@ -268,6 +269,7 @@ impl Member {
             running: !matches!(self.phase, Phase::Ended(_)),
             paused: self.paused && matches!(self.phase, Phase::Running(_)),
             gdb: if let Phase::Running(machine) = &self.phase { machine.gdb() } else { None },
+            // On a Mac, the host reaches the guest through a NIC of its own, whose address comes from DHCP.
             host_address: match &self.plan.host_mac {
                 Some(mac) => leased_address(&self.plan.vm, mac),
                 None => subnet.map(|subnet| subnet.of(self.plan.address)),

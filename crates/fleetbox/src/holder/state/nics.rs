@@ -1,4 +1,4 @@
-//! Lists a member's NICs, and hot-plugs NICs into a running member.
+//! Lists the NICs of a member (a VM of the cluster), and hot-plugs NICs into a running member.
 //!
 //! Unlike a hot-plugged disk, such a NIC is not added to the boot plan, so it lasts only as long as the VMM.
 
@@ -104,7 +104,8 @@ impl HolderState {
         self.reapply_faults_or_warn().await;
     }
 
-    /// Allocates a unique MAC address and a port for a new NIC, and adds it to the member.
+    /// Allocates a unique MAC address and a port for a new NIC, and adds it to the member. `number` is the number of
+    /// the NIC's network.
     fn register_nic(
         &self,
         vm: &Name,
@@ -132,6 +133,7 @@ impl HolderState {
                 .vm(vm.as_str())
                 .hint("give each NIC a unique MAC address")
         })?;
+        // The NIC has no IP address, so its port is open: the guest may send from any address.
         let port =
             faults::port((number, &placed.mac, None), true, |network| inner.new_port(network))?;
         let nic = AttachedNic { nic: placed, port };

@@ -2,6 +2,9 @@
 //!
 //! The request handler keeps an [`OutageState`] until the caller hangs up, and then passes it to `end_outage`. A member
 //! that was off boots from the plan that it ran with. No member is created or reconfigured here.
+//!
+//! A member that is off for an outage is marked as *away*. A *hold* keeps a member, or the holder process itself, alive
+//! for a caller, and a *detached* member runs without one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +30,7 @@ pub(in crate::holder) enum OutageState {
         detached: bool,
         /// The reservation is kept, so that no other VM gets the memory during the outage.
         memory: Option<Reservation>,
-        /// The holder is held, because a holder without VMs would exit.
+        /// Keeps the holder alive, since it would exit without VMs.
         hold: HoldGuard,
     },
 }
@@ -60,7 +63,8 @@ impl HolderState {
     }
 
     /// Cuts the power of several members at once: all VMMs are killed before any is awaited. If the cut `lasts`,
-    /// returns an outage for each member. `seed` selects the unflushed blocks that survive on durable disks.
+    /// returns an outage for each member. `seed` selects the unflushed blocks that survive on durable disks, which
+    /// otherwise lose them all.
     pub(in crate::holder) async fn cut_power(
         self: &Arc<Self>,
         vms: &[Name],
@@ -81,6 +85,7 @@ impl HolderState {
         let disks: Vec<_> =
             machines.iter().flat_map(|it| it.durable_disks().into_values()).collect();
         if let Some(seed) = seed {
+            // Derive a seed for each disk, so that they do not all make the same choices.
             for (number, disk) in (0..).zip(&disks) {
                 disk.keep_at_power_cut(splitmix::after(seed, number));
             }
@@ -93,8 +98,8 @@ impl HolderState {
         Ok(outages)
     }
 
-    /// Marks members as away and then runs `stop`, so that their ends neither close their forwards nor remove their files.
-    /// If `stop` fails, no outage exists that would bring them back, so the marks are removed again.
+    /// Marks members as away and then runs `stop`, so that their ends neither close their forwarded ports nor remove
+    /// their files. If `stop` fails, no outage exists that would bring them back, so the marks are removed again.
     async fn take_away(&self, vms: &[Name], stop: impl Future<Output = Result<()>>) -> Result<()> {
         for vm in vms {
             if let Some(member) = self.lock().members.get_mut(vm) {
@@ -168,8 +173,8 @@ impl HolderState {
             return cleanup::remove_if_done(&member).map(drop);
         }
         if self.machine(vm).is_err() {
-            // A failed revert has already switched the member to its snapshot's disk, so the plan's layers may be
-            // stale.
+            // Reverting to a snapshot is an outage too. A revert that failed has already switched the member to its
+            // snapshot's disk, so the plan's layers may be stale.
             plan.layers = record.layers.iter().map(|layer| member.layer(layer)).collect();
             self.boot(plan).await?;
         }

@@ -25,9 +25,11 @@ impl HolderState {
     /// Requests a shutdown, and cuts the power if the VM is still running after `grace`. A zero `grace` cuts it at
     /// once.
     pub(in crate::holder) async fn stop(&self, vm: &Name, grace: Duration) -> Result<()> {
+        // Each start of a member creates a new operation lock, so the lock identifies the run to stop.
         let Some(run) = self.lock().members.get(vm).map(|it| it.operation_lock.clone()) else {
             return Ok(());
         };
+        // If the member is still booting, this waits for its VMM.
         let Some(mut machine) = self.next_vmm(vm, &run, None).await else { return Ok(()) };
         let event = if grace.is_zero() {
             TimelineEvent::PowerCut

@@ -33,6 +33,7 @@ impl HolderState {
         let found = async {
             let (machine, _guard) = self.lock_machine(vm).await?;
             let plan = self.read_running(vm, |member| member.plan.clone())?;
+            // A paused VM is left alone. After a firmware boot, the guest's own boot loader chooses the kernel.
             if self.is_paused(vm) || !matches!(plan.boot, Boot::Kernel { .. }) {
                 return Ok(None);
             }
@@ -50,8 +51,8 @@ impl HolderState {
         })
     }
 
-    /// Completes a reboot by replacing the member's VMM. Unless this fails, callers see no end, and holds and forwarded
-    /// ports are kept.
+    /// Completes a reboot by replacing the member's VMM. Unless this fails, callers see no end, and the member keeps
+    /// its forwarded ports and its holds (the connections that keep it running).
     pub(super) async fn replace_vmm(
         self: &Arc<Self>,
         plan: BootPlan,
@@ -60,6 +61,7 @@ impl HolderState {
     ) {
         log::info!("{} rebooted into another kernel, so its VMM is replaced", plan.vm);
         let was_held = self.is_held(&plan.vm);
+        // The new VMM gets new network ports. Hot-plugged NICs are not in the plan, so they end with the old VMM.
         let (old_ports, ports) = {
             let mut inner = self.lock();
             let new_ports = faults::ports(&plan, |network| inner.new_port(network));

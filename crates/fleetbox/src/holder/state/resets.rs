@@ -1,7 +1,8 @@
 //! Notices a reset that nobody has asked for, and says so on the VM's console, where the health check finds it.
 //!
 //! A VMM reports a triple fault in the same way as a reboot. But a kernel announces every reboot that it carries out on
-//! its console, and the holder knows when it has pressed the reset button itself. Any other reset is unexpected.
+//! its console, and the holder (this process) knows when it has pressed the reset button itself. Any other reset is
+//! unexpected.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -43,7 +44,7 @@ pub(super) enum ResetButton {
     Pressed,
 }
 
-/// Judges the resets of one VMM.
+/// Tells the expected resets of one VMM from the unexpected ones.
 pub(super) struct ResetWatch {
     console: PathBuf,
     /// Where the current boot's output begins in the console.
@@ -59,9 +60,10 @@ impl ResetWatch {
         Self { console, boot_offset, is_restored }
     }
 
-    /// Judges the reset that has just happened.
+    /// Writes a line to the console if the reset that has just happened was unexpected.
     pub(super) fn note_reset(&mut self, button: ResetButton) -> io::Result<()> {
         let length = self.console.metadata()?.len();
+        // Read the end of this boot's output. The read also advances `boot_offset` to where the next boot begins.
         self.boot_offset = self.boot_offset.max(length.saturating_sub(SEARCHED_BYTES));
         let output = logs::from(&self.console, &mut self.boot_offset, SEARCHED_BYTES)?;
         let was_restored = std::mem::take(&mut self.is_restored);

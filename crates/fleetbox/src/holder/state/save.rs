@@ -1,9 +1,9 @@
 //! Saves members in a consistent snapshot, and gives a restored guest its new identity.
 //!
 //! Before a save, the caller starts a helper in each guest, which is saved while it waits for a request. The helper in
-//! the original VM is then told to exit. Its copy in a fork gets a new identity and the current time over an
-//! [`IdentityChannel`], which works while the fork is still disconnected, so that no address appears twice on a
-//! network.
+//! the original VM is then told to exit. Its copy in a *fork*, a VM restored from the snapshot, gets a new identity and
+//! the current time over an [`IdentityChannel`], which works while the fork is still disconnected, so that no address
+//! appears twice on a network.
 //!
 //! The plans determine what is saved and which identity a guest gets. The backend does the actual saving.
 
@@ -71,8 +71,8 @@ impl HolderState {
         preparation: Option<BoxFuture<'_, bool>>,
     ) -> Result<Vec<BootPlan>> {
         let running = self.savable(&plans)?;
-        // No VM resumes until all have paused, so no member's snapshot has received a frame that its sender's has yet
-        // to send.
+        // No VM resumes until all have paused, so a frame cannot count as received in one member's snapshot and as
+        // unsent in another's.
         let barrier = SaveBarrier::new(plans.len());
         let is_early = preparation.is_some();
         let mut saves = TaskSet::new();
@@ -84,7 +84,8 @@ impl HolderState {
                 if saved.is_err() {
                     barrier.fail();
                 }
-                // The helper must be released even after a failure, but an early save can fail before it has started.
+                // The helper must be released even after a failure, but an early save can fail before the helper has
+                // started, so wait for that first.
                 barrier.prepared().await;
                 state.release_helper(&plan).await;
                 saved.map_err(|error| SaveFailure { error, is_consequence: barrier.has_given_up() })
@@ -142,6 +143,7 @@ impl HolderState {
                 spares.push(self.network.detached_port(*number).await?);
             }
             let spare_nic = self.network.control_nic_for(&boot_plan).await?;
+            // The second VMM also needs the guest agent's NIC. Its link must stay open until the save is over.
             let _spare_link = spare_nic.map(|nic| {
                 spares.push(nic.guest_end);
                 nic.link
@@ -266,7 +268,7 @@ impl HolderState {
         machine.kill().await?;
         let log = self.lock().members.get(vm).map(|member| member.plan.vmm_log.clone());
         Err(killed.unwrap_or_else(|| {
-            // The guest has answered, so the VMM is not at fault.
+            // This hint marks an error that the guest reported itself, so the VMM's log would not help.
             if error.hint_text() == Some(IDENTITY_HINT) {
                 return error;
             }
@@ -274,7 +276,8 @@ impl HolderState {
         }))
     }
 
-    /// Sets a restored guest's identity and clock, mounts its fixtures, and connects its `ports` to their networks.
+    /// Sets a restored guest's identity and clock, mounts its fixtures (read-only copies of host directories), and
+    /// connects its `ports` to their networks.
     async fn apply_identity(
         self: &Arc<Self>,
         vm: &Name,
@@ -293,6 +296,7 @@ impl HolderState {
             self.open_identity_channel(vm, port, token).await.map_err(channel_error)?;
         // Set the clock before connecting, so that no member gets traffic from a peer that is still in the past.
         let join = async |channel: &mut IdentityChannel| {
+            // With `stays_in_past`, the guest's clock continues from the time of the snapshot.
             if !restore.stays_in_past {
                 self.set_clock(vm, channel).await.map_err(channel_error)?;
             }
@@ -315,7 +319,8 @@ impl HolderState {
             let failed = reply["failed"].as_object().ok_or_else(|| {
                 identity_error().because("the guest's response has an unexpected format")
             })?;
-            // Steps that this request has no fields for are expected to fail (see `identity`).
+            // A large identity is split into several requests, but the helper attempts every step for each. Only
+            // failures of the steps that this request is meant for count.
             for (step, why) in failed.iter().filter(|(step, _)| steps.contains(&step.as_str())) {
                 let why = crate::base::untrusted::console::harmless(
                     why.as_str().unwrap_or_default().as_bytes(),

@@ -1,7 +1,7 @@
 //! Gives the host network access to members: sockets, forwarded and published ports, captures and traffic counters.
 //!
 //! A socket from `connect` is passed to the caller as a file descriptor, and its data is not relayed here. For a
-//! forwarded port, the holder listens and relays each connection.
+//! forwarded port, this process (the holder) listens and relays each connection.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -182,6 +182,7 @@ impl Drop for Forward {
     }
 }
 
+/// Relays each connection to the guest at `to`. `budget` limits how many are open at once.
 async fn relay_all(listener: TcpListener, network: Network, to: SocketAddrV4, budget: Budget) {
     loop {
         let (mut host, _, share) = budget.accept(&listener, Some(*to.ip())).await;

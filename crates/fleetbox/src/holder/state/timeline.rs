@@ -1,4 +1,5 @@
-//! Appends the holder's events to the cluster's timeline.
+//! Appends events to the cluster's *timeline*, the log of everything that was done to its VMs, such as boots and
+//! faults.
 //!
 //! Write errors are only logged, because the action on a VM matters more than its record.
 

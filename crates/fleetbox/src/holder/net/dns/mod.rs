@@ -2,9 +2,13 @@
 //!
 //! 1. Names of members and of the host are answered locally.
 //! 2. Names that the member's egress policy does not allow are refused.
-//! 3. If the policy is an allowlist, the holder looks up addresses itself, and records them in `resolved_names`.
+//! 3. If the policy is an allowlist, this server looks up addresses itself, and records them in `resolved_names`.
 //! 4. Other queries are relayed byte for byte to the host's name servers (`upstream`).
-//! 5. If the lookup or the relay fails and the host has a proxy, the name gets a placeholder address (`host_proxy`).
+//! 5. If the lookup or the relay fails and the host has a proxy, the name gets a *placeholder* address.
+//!
+//! A host behind an HTTP proxy may be unable to resolve public names, but a guest needs an address to connect to. A
+//! placeholder is a made-up address that stands for one name. When the guest connects to it, `egress` maps it back to
+//! the name, and asks the proxy (`host_proxy`) to resolve that name and connect.
 //!
 //! Addresses that no guest may reach are removed from upstream responses. Responses are never cached.
 
@@ -38,7 +42,7 @@ const ADDRESSES_MAX: usize = 13;
 const HOST: &str = "host";
 const HOST6: &str = "host.ip6";
 
-/// Maps names, relative to the cluster's domain, to the members' addresses. It is shared with the holder.
+/// Maps names, relative to the cluster's domain, to the members' addresses. It is updated as members start and stop.
 pub(crate) type MemberAddresses = Arc<RwLock<HashMap<String, IpAddr>>>;
 
 /// The sources that queries are answered from.
@@ -73,6 +77,7 @@ impl Resolver {
             Err(_) => return None,
         };
         let error_reply = |rcode| reply(&query, PacketFlag::empty(), rcode, &[], 0);
+        // `reach` is the member's egress policy. A sender without one is not a current member.
         let Some(reach) = self.rules.borrow().of(member).cloned() else {
             return error_reply(RCODE::Refused);
         };
@@ -85,8 +90,8 @@ impl Resolver {
         if !reach.allows_name(&name) {
             return error_reply(RCODE::Refused);
         }
-        // The guest's connection will carry only an address. To match that against an allowlist of names, the holder
-        // has to know which addresses it gave out.
+        // A limited policy is an allowlist. The guest's connection will carry only an address, and to match that
+        // against the listed names, this server has to know which addresses it gave out.
         if reach.is_limited()
             && let Some(kind) = address_type(question)
         {
@@ -97,12 +102,14 @@ impl Resolver {
             let flags = PacketFlag::RECURSION_AVAILABLE;
             return reply(&query, flags, found.rcode, addresses, found.ttl_seconds);
         }
-        // A name with a placeholder has already failed upstream, and is not tried there again.
+        // A name with a placeholder has already failed upstream, and is not tried there again. With `false`, no new
+        // placeholder is allocated.
         let answer = match self.placeholder(&name, false) {
             Some(_) => None,
             None => upstream::relay(bytes, transport).await,
         };
         let answer = answer.and_then(|answer| filter_answer(&query, answer));
+        // If the host cannot resolve the name, its proxy may, so answer with a placeholder that leads there.
         // Placeholders are IPv4, so only a query for an IPv4 address allocates one. For a name that has one, other
         // query types get an empty answer.
         let wants_address = address_type(question) == Some(TYPE::A);
@@ -116,7 +123,8 @@ impl Resolver {
         answer.or_else(|| error_reply(RCODE::ServerFailure))
     }
 
-    /// Returns the name's placeholder address, if the host has a proxy. See [`HostProxy::placeholder`].
+    /// Returns the name's placeholder address, if the host has a proxy. With `allocate`, a public name that has none
+    /// gets one, unless `NO_PROXY` covers it.
     fn placeholder(&self, name: &str, allocate: bool) -> Option<Ipv4Addr> {
         self.host_proxy.as_ref()?.placeholder(name, allocate)
     }
@@ -168,8 +176,10 @@ impl Resolver {
         let kind = if address.is_ipv4() { TYPE::A } else { TYPE::AAAA };
         let rules = self.rules.borrow().clone();
         let Some(reach) = rules.of(member) else { return };
+        // These lookups count against the member's limit on concurrent queries, until `_share` is dropped.
         let Some(_share) = self.budget.take(member) else { return };
         for name in rules.names_for(member, port) {
+            // The host's name is answered locally, and never goes upstream.
             if name == address::HOST_NAME {
                 continue;
             }
@@ -241,6 +251,7 @@ fn answer_locally(
         return reply_with(query, flags, rcode, record, TTL_SECONDS);
     }
     let in_domain = queried_name.strip_suffix(address::DOMAIN).and_then(|s| s.strip_suffix('.'));
+    // The name's address, if it is the host or a member. A member is also found without the cluster's domain.
     let known = match in_domain {
         Some(HOST) => Some(address::GATEWAY.into()),
         Some(HOST6) => Some(address::GATEWAY6.into()),

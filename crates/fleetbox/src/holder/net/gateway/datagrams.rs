@@ -1,9 +1,13 @@
 //! Relays guests' UDP datagrams and pings, through one connected host socket for each pair of endpoints.
 //!
-//! The first packet creates a flow and a request to the holder, which applies the egress policy and opens the socket.
-//! Packets are queued until it answers. UDP has no close, so flows expire when idle, and are evicted at the limits.
+//! The first packet creates a flow and a request to the holder (the async side of this process), which applies the
+//! egress policy and opens the socket. Packets are queued until it answers. UDP has no close, so flows expire when
+//! idle, and are evicted at the limits.
 //!
-//! A ping is treated as a datagram whose source port is the echo identifier and whose destination port is 0.
+//! A ping is treated as a datagram whose source port is the echo identifier and whose destination port is 0. A lone
+//! `port: u32` is not a UDP port, but the switch port that identifies a guest.
+//!
+//! A *caller*, which is a fleetbox user on the host, can also open a flow to a guest.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -188,6 +192,7 @@ impl Datagrams {
         {
             self.evict_oldest(key.port);
         }
+        // A guest only evicts its own flows, so the table may still be full.
         if self.flows.len() >= FLOWS_MAX {
             out.count_drop(key.port);
             return None;

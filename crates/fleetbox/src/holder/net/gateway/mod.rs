@@ -1,7 +1,7 @@
 //! The guests' default gateway: a userspace NAT that turns their packets into operations on host sockets.
 //!
-//! It runs on the switch's thread, which reads and writes the frames. Egress policy is up to the holder
-//! (`gateway_service`), from which the gateway requests every outbound socket.
+//! It runs on the switch's thread, which reads and writes the frames. It requests every outbound socket from the async
+//! side of this process, called the *holder* here, which applies the egress policy (`gateway_service`).
 //!
 //! 1. [`Gateway::handle_frame`] receives a frame. `segment` parses the packet, and `fragment` reassembles it if needed.
 //! 2. `local` answers ARP, neighbour discovery and pings to the gateway itself. TCP goes to `tcp`, which keeps one
@@ -238,6 +238,7 @@ impl Gateway {
         if local::answer_solicitation(self.link, route, ip_payload, out) {
             return None;
         }
+        // A ping is tracked like a UDP flow, with its identifier as the source port and 0 as the destination port.
         let ident = local::echo_ident(ip_payload)?;
         let guest = SocketAddr::new(ip_payload.from, ident);
         if self.link.is_own(ip_payload.to) {

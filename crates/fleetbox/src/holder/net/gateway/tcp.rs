@@ -1,8 +1,10 @@
 //! The gateway's TCP connection table. It matches segments to connections, and schedules their I/O and timers.
 //!
-//! A guest's SYN creates a [`Flow`] and a request to the holder, which applies the egress policy and connects to the
-//! destination. Segments, socket events and timers put a connection in its port's ready queue, and
-//! [`Connections::serve`] works through those queues, so idle connections are never visited.
+//! A guest's SYN creates a [`Flow`] and a request to the holder (the async side of this process), which applies the
+//! egress policy and connects to the destination. Segments, socket events and timers put a connection in its port's
+//! ready queue, and [`Connections::serve`] works through those queues, so idle connections are never visited.
+//!
+//! A `port: u32` is not a TCP port, but the switch port that identifies a guest.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -188,6 +190,7 @@ impl Connections {
         match stream {
             Ok(stream) => connection.flow.accept(stream),
             Err(e) => match Refusal::of(&e) {
+                // Send nothing, so that the guest retries or times out.
                 Refusal::Silence => {
                     if e.kind() == io::ErrorKind::QuotaExceeded {
                         out.count_drop(key.port);

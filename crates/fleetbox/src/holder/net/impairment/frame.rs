@@ -67,6 +67,7 @@ const LINK_LOCAL6: u8 = 0xfe;
 /// Classifies the receiver of a frame from the guest, or the sender of a frame to it.
 pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     let (Some(destination), Some(source)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
+        // A frame too short for its addresses counts as member traffic, so it is not exempt from faults.
         return Peer::Member([0; 6]);
     };
     let (other, offset, offset6) = match direction {
@@ -76,8 +77,8 @@ pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     if other == HOST_MAC {
         return Peer::Host;
     }
-    // On the kernel network, the source filter has already replaced the gateway's MAC address with one that encodes the
-    // sending member.
+    // On the kernel network, the source filter has already replaced the gateway's MAC address with a *door*: an address
+    // that encodes the sending member.
     if other != GATEWAY_MAC && address::behind_door(other).is_none() {
         return Peer::Member(other);
     }

@@ -113,6 +113,7 @@ impl DelayQueue {
     /// Runs the frame through its next stage, which it reaches at time `at`, and queues the resulting copies.
     /// Copies that would exceed [`BYTES_MAX`] are dropped.
     fn enter_next_stage(&mut self, mut frame: Frame, at: Duration) {
+        // With no stage left, the frame is due for delivery.
         let Some(stage) = self.next_stage(&frame) else {
             self.insert(frame, at);
             return;
@@ -126,6 +127,7 @@ impl DelayQueue {
                 return;
             }
             let due = self.insert(Frame { stage: id, ..frame.clone() }, departure.at);
+            // To reorder frames, a stage holds one back until the next frame that is not held has overtaken it.
             if departure.held {
                 self.held.insert(due);
             } else {

@@ -1,6 +1,6 @@
-//! Creates abstract Unix sockets (unix(7)) in the cluster's network namespace, which the holder uses to talk to
-//! cloud-hypervisor. Their names only exist in that namespace, so nothing outside can connect, and they leave no file
-//! behind.
+//! Creates abstract Unix sockets (unix(7)) in the cluster's network namespace, which this process (the holder) uses to
+//! talk to cloud-hypervisor. Their names only exist in that namespace, so nothing outside can connect, and they leave
+//! no file behind.
 
 use std::io;
 use std::os::fd::OwnedFd;

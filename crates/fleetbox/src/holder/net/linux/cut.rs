@@ -1,4 +1,5 @@
-//! Implements cuts and isolation as nftables rules that drop frames between bridge ports.
+//! Implements cuts and isolation as nftables rules that drop frames between bridge ports. A *cut* blocks one direction
+//! between two members, and *isolation* separates a member from all others.
 //!
 //! The rules never change: a fault only adds or removes set elements. The forward hook runs for each receiving port, so
 //! the rules also cover broadcasts. The host's own traffic passes other hooks and is unaffected. In nft(8) syntax:
@@ -57,8 +58,9 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
         TABLE.add_set(&mut batch, set);
     }
     TABLE.add_chain(&mut batch, FORWARD);
-    // The chain also sees the private bridge between a guest and its relay. Isolating the tap there would cut it off
-    // from the host and the gateway, so a relayed member is cut at the relay's port on the cluster's bridge instead.
+    // A member with an impaired link is connected through a relay thread, and the chain also sees the private bridge
+    // between the two. Isolating the tap there would cut it off from the host and the gateway, so a relayed member is
+    // cut at the relay's port on the cluster's bridge instead.
     for key in [MetaKeys::Iifname, MetaKeys::Oifname] {
         TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
             rule.meta(key, FIRST).equal(RELAY_PREFIX).accept()
@@ -67,6 +69,7 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
         rule.meta(MetaKeys::Iifname, FIRST).meta(MetaKeys::Oifname, SECOND).in_set(CUT).drop()
     });
+    // The gateway is exempt, because it enforces isolation through the member's egress rules.
     for (key, other) in
         [(MetaKeys::Iifname, MetaKeys::Oifname), (MetaKeys::Oifname, MetaKeys::Iifname)]
     {

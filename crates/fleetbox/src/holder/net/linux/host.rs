@@ -32,7 +32,8 @@ const HINT: &str = "use `fleetbox port` or `Vm::publish` instead, or run as root
 
 impl KernelNetwork {
     /// Creates the route, using the first free subnet from number `first` on. `label` becomes the alias of the host's
-    /// interface, which [`remove_host_links`] matches by prefix. The lock is only held during this call.
+    /// interface, which [`remove_host_links`] matches by prefix. The lock at `lock_path` keeps other clusters from
+    /// choosing a subnet at the same time, and is only held during this call.
     pub(crate) async fn route_to_host(
         &self,
         label: String,
@@ -82,7 +83,7 @@ impl KernelNetwork {
                 link::move_to(netlink, peer, host.as_raw_fd())
             };
             match self.run(moved).await {
-                // The name is taken by a cluster in another state directory, or by a killed holder whose namespace is
+                // The name is taken by a cluster in another state directory, or by a killed cluster whose namespace is
                 // kept alive by an open socket.
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => continue,
                 moved => moved?,
@@ -101,8 +102,8 @@ impl KernelNetwork {
 
     /// Runs `job` on a temporary thread in the host's network namespace.
     ///
-    /// The holder's other threads are already in that namespace, but only the network thread keeps `CAP_NET_ADMIN`. It
-    /// therefore spawns the temporary thread, which inherits the capability.
+    /// This process's other threads are already in that namespace, but only the network thread keeps `CAP_NET_ADMIN`.
+    /// It therefore spawns the temporary thread, which inherits the capability.
     async fn run_in_host_namespace<T: Send + 'static>(
         &self,
         host_namespace: &File,

@@ -1,8 +1,9 @@
 //! The kernel network: a network namespace for each cluster, with a bridge and one tap for each NIC.
 //!
-//! The holder's `network` thread lives in that namespace, and [`KernelNetwork`] sends it jobs. It creates sockets and
-//! taps but carries no traffic. A socket stays in the namespace where it was created, so the other threads can listen
-//! and connect inside the cluster while remaining on the host network.
+//! The holder is the process that runs a cluster's VMs and network. Its `network` thread lives in that namespace, and
+//! [`KernelNetwork`] sends it jobs. The thread creates sockets and taps but carries no traffic. A socket stays in the
+//! namespace where it was created, so the other threads can listen and connect inside the cluster while remaining on
+//! the host network.
 //!
 //! A guest's frame takes this path:
 //!
@@ -101,7 +102,8 @@ impl KernelNetwork {
     /// Creates a tap, attaches it to its network's bridge and brings it up. The tap exists until every copy of the
     /// descriptor is closed. Its frames are dropped unless [`KernelNetwork::change_port`] has added the port.
     pub(crate) async fn tap(&self, number: u32) -> Result<OwnedFd> {
-        // No frame may reach the bridge before that relay runs.
+        // If the kernel leaves a part of source filtering to a relay thread, no frame may bypass it. The tap then stays
+        // off the bridge until the relay starts.
         if self.needs_relay(number) {
             return self.detached_tap(number).await;
         }
@@ -198,6 +200,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, FilterSupport)> {
         link::up(netlink, bridge)
     };
     bridge_up(netlink).map_err(|e| failed("create a bridge", e))?;
+    // Without this, a frame for a reserved multicast address reaches the IP stack and bypasses the bridge's rules.
     if let Err(e) = nft::restrict_input(netlink, &[LOOPBACK, BRIDGE, host::INNER]) {
         log::debug!("no nftables for what guests send to the host's side: {e}");
     }

@@ -1,4 +1,4 @@
-//! A thread that lives in a network namespace of its own, and runs jobs there for the holder's other threads.
+//! A thread that lives in a network namespace of its own, and runs jobs there for the other threads of this process.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;

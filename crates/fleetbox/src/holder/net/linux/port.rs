@@ -1,5 +1,6 @@
 //! Operations on a member's bridge port: attaching its tap directly or through a relay, updating its filter and cut
-//! rules, and opening packet sockets on it. The frames of a relay are copied in `relay`.
+//! rules, and opening packet sockets on it. A *relay* is a thread that copies a member's frames in order to apply link
+//! faults (see `relay`).
 //!
 //! ```text
 //! guest ─ fbtapN ─ br0                                    (no link fault)
@@ -67,7 +68,8 @@ impl FrameSource for PacketSocket {
             let is_gone = e.raw_os_error() == Some(libc::ENODEV);
             if is_gone { io::ErrorKind::NetworkDown.into() } else { e }
         })?;
-        // The source filter rewrites the destination of frames to the gateway. Show the address that the guest used.
+        // The source filter readdresses frames for the gateway to a *door*, a MAC address that encodes their sender.
+        // Show the address that the guest used.
         if let Some(to) = buffer.first_chunk_mut()
             && address::behind_door(*to).is_some()
         {
@@ -149,6 +151,8 @@ impl KernelNetwork {
     pub(super) fn needs_relay(&self, number: u32) -> bool {
         match self.filter {
             FilterSupport::Full => false,
+            // The kernel cannot label frames with their sender, so the gateway goes by their source address. An open
+            // tap may use any address, so a relay must label its frames.
             FilterSupport::NoRewrite => {
                 has_gateway(number) && unpoisoned(&self.open_taps).contains(&number)
             }
@@ -180,8 +184,8 @@ impl KernelNetwork {
         .await
     }
 
-    /// Opens the socket for an identity channel to tap `number`. It also receives frames of that ethertype from the
-    /// bridge that the tap is attached to.
+    /// Opens the socket for an identity channel, which configures a restored guest, to tap `number`. It also receives
+    /// frames of that ethertype from the bridge that the tap is attached to.
     pub(crate) async fn identity_socket(&self, number: u32) -> io::Result<IdentitySocket> {
         self.run(move |netlink| identity_socket(netlink, &address::tap_name(number))).await
     }

@@ -1,7 +1,8 @@
-//! A tap that is alone in a network namespace, for one VM's control NIC.
+//! A tap that is alone in a network namespace, for one VM's *control NIC*: the hidden NIC that leads to its guest
+//! agent.
 //!
-//! In the cluster's namespace these taps would all have the same addresses, and programs of `net run` could reach them.
-//! Here nothing listens and nothing can be routed, so the tap needs no firewall.
+//! In the cluster's namespace these taps would all have the same addresses, and host programs started there by
+//! `fleetbox net run` could reach them. Here nothing listens and nothing can be routed, so the tap needs no firewall.
 
 use std::io;
 use std::net::SocketAddr;

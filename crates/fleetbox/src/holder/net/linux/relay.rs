@@ -1,8 +1,8 @@
 //! A relay is a thread that copies a member's frames between two taps, passing them through a [`DelayQueue`].
 //!
 //! It applies link faults in userspace, because many kernels lack netem, and netem cannot be seeded before Linux 6.6.
-//! It also does what the kernel's source filter cannot ([`SenderDuty`]). `port` connects the taps, and `faults`
-//! decides which members need a relay.
+//! It also does whatever the kernel's anti-spoofing rules, the *source filter*, cannot ([`SenderDuty`]). `port`
+//! connects the taps, and `faults` decides which members need a relay.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -39,7 +39,8 @@ pub(crate) enum SenderDuty {
     Nothing,
     /// Drop the guest's frames that have other source addresses.
     Check(SourceAddresses),
-    /// Encode this member in the destination of the guest's frames to the gateway.
+    /// Encode this member in the destination MAC address of the guest's frames to the gateway (`address::door`). All
+    /// members share the gateway's tap, so this tells it who sent a frame.
     Name(Ipv4Addr),
 }
 
@@ -224,6 +225,8 @@ impl RelayWorker {
                     }
                     _ => {}
                 }
+                // ARP and neighbour requests for the host are exempt from faults, so they must not also reach other
+                // members as broadcasts.
                 unicast_host_request(frame);
             }
             if !self.queue.offer(self.started.elapsed(), direction, frame) {

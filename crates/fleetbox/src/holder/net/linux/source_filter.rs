@@ -33,7 +33,7 @@
 //! }
 //! ```
 //!
-//! The mark is the member's IPv4 address. The kernel strips one VLAN tag before these rules see a frame, so
+//! The packet mark is the member's IPv4 address. The kernel strips one VLAN tag before these rules see a frame, so
 //! `meta protocol` and the network header describe the packet inside the tag.
 
 use std::io;
@@ -84,7 +84,7 @@ const REDIRECT: u8 = 137;
 /// The first byte of all link-local IPv6 addresses, which guests choose for themselves.
 const LINK_LOCAL6: u8 = 0xfe;
 
-/// How much of the filter the kernel accepts. Relays do the rest.
+/// How much of the filter the kernel accepts. Relays, threads that copy a member's frames, do the rest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FilterSupport {
     Full,

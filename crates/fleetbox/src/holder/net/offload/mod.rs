@@ -1,8 +1,8 @@
 //! Merges and splits TCP segments for the switch, as a kernel bridge does for the gateway.
 //!
-//! The TCP stack costs about the same for each packet, whatever its size, and several times as much in an unoptimized
-//! build. So it handles packets of up to 64 KiB, and only this module works on each frame. IPv6 is not offloaded,
-//! because smoltcp 0.14 drops IPv6 packets above the MTU.
+//! The gateway's TCP stack takes about the same time for each packet, whatever its size, and several times as long in
+//! an unoptimized build. So it handles packets of up to 64 KiB, and only this module handles the individual frames.
+//! IPv6 is not offloaded, because smoltcp 0.14 drops IPv6 packets above the MTU.
 //!
 //! The switch passes a guest's frames through `merge` on their way to the gateway, and the gateway's segments through
 //! `split` on their way back. This file has the header offsets and checksums that both use.

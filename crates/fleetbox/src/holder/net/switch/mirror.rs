@@ -1,4 +1,5 @@
-//! The holder's sockets into the switch's traffic: packet captures, and the channels that give a fork its identity.
+//! Sockets that tap into the switch's traffic: packet captures, and the *identity channels* over which a guest restored
+//! from a snapshot gets its own name and addresses.
 //!
 //! A capture receives copies of frames. An identity channel exchanges frames of a dedicated Ethernet type with one
 //! guest, and those frames never reach the network. Neither can block the switch: a full socket misses the frame.
@@ -100,7 +101,7 @@ impl Mirrors {
             return false;
         }
         for channel in self.channels.iter().filter(|channel| channel.port == port) {
-            // Losing a reply is harmless, because the holder repeats its request.
+            // Losing a reply is harmless, because the request is then sent again.
             let _ = rustix::io::write(&channel.socket, payload);
         }
         true

@@ -9,8 +9,11 @@
 //! 3. `table` applies link faults and cuts, and looks up the destination. `mirror` copies it to captures on the way.
 //! 4. It goes to the gateway, or `port` writes it to another guest.
 //!
-//! The kernel network also runs a switch, but only to host the gateway: its single port is a tap on the bridge. In both
-//! cases, the holder decides what guests may reach outside the cluster.
+//! A cluster on a kernel bridge also runs a switch, but only to host the gateway: its single port is a tap on the
+//! bridge. In both cases, whoever answers the gateway's requests decides what guests may reach outside the cluster.
+//!
+//! An *identity channel* gives a guest that was restored from a snapshot its own addresses, and works even before the
+//! guest joins the network.
 
 mod event_loop;
 mod mirror;

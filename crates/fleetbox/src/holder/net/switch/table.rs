@@ -61,6 +61,7 @@ impl ForwardingTable {
         let is_at = |member: &&Port| {
             address == member.address || address == address::in_ipv6(member.address)
         };
+        // Port numbers only grow. If a member has booted again before its old port was removed, the new port wins.
         self.members.values().rev().find(is_at)
     }
 

@@ -51,7 +51,7 @@ pub(super) struct Flow {
 
 /// The host's side of a connection.
 enum HostEnd {
-    /// The holder is still connecting to the destination.
+    /// The connection from the host to the destination is still being opened.
     Pending,
     Open(HostStream),
     Gone,

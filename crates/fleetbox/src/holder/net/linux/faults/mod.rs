@@ -45,6 +45,7 @@ impl KernelFaults {
         if cuts && !kernel_cuts {
             emulate_cuts_with_loss(config, &mut links);
         }
+        // Where the kernel cannot check or label a tap's frames, a relay does, even with no fault to apply.
         let existing = config.senders.keys().filter(|tap| !config.booting.contains(tap));
         for tap in existing.filter(|tap| self.network.needs_relay(**tap)) {
             links.entry(*tap).or_default();
@@ -111,6 +112,8 @@ impl KernelFaults {
         }
         let taps = self.network.relay_taps(tap).await?;
         let entered = async {
+            // If the kernel checks source addresses but cannot rewrite frames, the relay only labels frames to the
+            // gateway with their sender. If the kernel has no filter at all, the relay checks the addresses.
             let duty = match sender.filter(|_| self.network.needs_relay(tap)) {
                 Some(sender) if self.network.filters() => SenderDuty::Name(sender.address),
                 Some(sender) => SenderDuty::Check(*sender),
@@ -191,6 +194,7 @@ fn emulate_cuts_with_loss(
     links: &mut BTreeMap<u32, Vec<LinkStageConfig>>,
 ) {
     let impairment = Impairment { loss: 1.0, ..Impairment::default() };
+    // Stages run in order of id, so these come after all link faults.
     let drop_all = |from| LinkStageConfig { id: u64::MAX, from, impairment, seed: 0 };
     // A tap cannot get a relay before it exists. The configuration is applied again once it does.
     let exists = |tap: &u32| !config.booting.contains(tap);

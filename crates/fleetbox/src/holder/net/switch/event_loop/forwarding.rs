@@ -50,6 +50,7 @@ impl SwitchLoop {
                 }
             };
             match read {
+                // On a kernel network, the only port is the tap to the bridge, and all guests are behind it.
                 Ok(Some((length, is_checked))) if number == BRIDGE => {
                     self.handle_bridge_frame(now, &buffer[..length], is_checked);
                 }
@@ -60,8 +61,8 @@ impl SwitchLoop {
                 }
                 Ok(None) => return,
                 Err(_) => {
-                    // The VMM is gone, but its connections stay for now. The holder first reports the VM's exit, and
-                    // then removes the member, which closes them.
+                    // The VMM is gone, but its connections stay for now. They close when the member is removed, which
+                    // happens after the VM's exit has been reported.
                     self.ports.remove(&number);
                     return;
                 }
@@ -92,7 +93,8 @@ impl SwitchLoop {
     /// Checks a frame from a guest, and then merges, delays or forwards it.
     fn handle_guest_frame(&mut self, now: Duration, number: u32, frame: &mut [u8]) {
         let detached = self.ports.get(&number).is_none_or(|port| port.detached);
-        // Identity frames come first, because they must work while a fork's port is still detached.
+        // Identity frames give a restored guest its own addresses. They come first, because they must work while its
+        // port is still detached from the network.
         if self.mirrors.divert_identity_frame(number, frame) {
             return;
         }
@@ -123,6 +125,7 @@ impl SwitchLoop {
         }
         let from = door.map(IpAddr::V4).or_else(|| source_address(frame));
         let member = from.and_then(|from| self.table.member_at(from));
+        // A frame from an unknown sender still reaches the gateway, but matches no member's egress policy.
         let member = member.map_or((BRIDGE, Ipv4Addr::UNSPECIFIED), |m| (m.tap, m.address));
         self.gateway.handle_frame(now, member, (frame, is_checked), &mut self.out);
     }

@@ -3,7 +3,8 @@
 //! Each iteration records readiness, runs commands, reads a burst from each port, releases delayed frames that are due,
 //! serves the gateway, and sends the gateway's frames. Only the poll blocks, so a slow guest cannot stall the others.
 //!
-//! Poll tokens are assigned in ranges: the waker, ports (their number plus one), identity channels, and the gateway.
+//! Poll tokens are assigned in ranges: the waker, ports (their number plus one), identity channels, and the gateway. An
+//! *identity channel* gives a restored guest its own addresses while its port is still *detached* from the network.
 
 mod forwarding;
 
@@ -110,6 +111,7 @@ impl SwitchLoop {
                 self.handle_event(event, &mut buffer);
             }
             if !self.has_writable_events {
+                // Datagram sockets do not report when they have room again, so retry every full port.
                 for number in self.out.full.clone() {
                     self.drain(number);
                 }
@@ -154,7 +156,7 @@ impl SwitchLoop {
             while let Some((port, length)) =
                 self.mirrors.read_identity_frame(channel, GATEWAY_MAC, buffer)
             {
-                // Write directly, because `deliver` skips detached ports, and a fork gets its identity while detached.
+                // Write directly, because `deliver` skips detached ports, and these frames must reach them.
                 self.write(port, VnetHeader::default(), &buffer[..length]);
             }
             return;
@@ -272,6 +274,7 @@ impl SwitchLoop {
         registered.is_ok()
     }
 
+    /// Opens a flow from the host's address to a guest, and relays it to `host`.
     fn connect(
         &mut self,
         now: Duration,
