@@ -1,8 +1,9 @@
 //! Defines [`ClusterBuilder`], which collects a cluster's options and starts its members.
 //!
 //! A start first turns the options into a `ClusterPlan`, with one request for each member. That validates everything
-//! that needs no disk access or holder. It then chooses a host, and sends the plan to that host's engine. The options
-//! stay with the cluster as a `Template`, so that members added later get them too.
+//! that needs no disk access or running cluster. It then chooses a host, and sends the plan to that host's *engine*,
+//! the part of fleetbox that manages its VMs. The options stay with the cluster as a `Template`, so that members added
+//! later get them too.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -169,7 +170,8 @@ impl ClusterBuilder {
         let (plan, members) = self.plan()?;
         let cluster = plan.cluster.clone();
 
-        // All members share one network, so they must run on one host. The first member's pool chooses it.
+        // All members share one network, so they must run on one host. It is chosen from the first member's *pool*, its
+        // list of possible hosts. A host that already has one of these names is preferred.
         let hosts = members[0].hosts()?;
         let mut names = vec![cluster.clone()];
         names.extend(plan.requests.iter().map(|request| request.name.clone()));
@@ -391,8 +393,8 @@ pub(super) async fn start(
     plan: ClusterPlan,
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
-    // A container is a *payload*: it takes over the start of the whole group, because containers may depend on each
-    // other.
+    // A member's *payload* is a container that it is to run. If any member has one, the container code starts the whole
+    // group, because containers may depend on each other.
     let Some(payload) = members.iter().find_map(VmBuilder::payload) else {
         return start_members(engine, plan, members).await;
     };

@@ -1,7 +1,9 @@
 //! Defines [`FlushCut`], a power cut that happens at a chosen disk flush, such as the third one from now.
 //!
-//! Killing a VM takes too long to hit one disk request. So the holder first *stalls* the disk: it counts the flushes,
-//! and stops serving requests at the chosen one. The disk's contents are then fixed, however late the power is cut.
+//! Killing a VM takes too long to hit one disk request. So the *holder*, the process that runs the cluster's VMs and
+//! serves their disks, first *stalls* the disk: it counts the flushes, and stops serving requests at the chosen one.
+//! The disk's contents are then fixed, however late the power is cut. This needs a *durable* disk, one that loses its
+//! unflushed writes in a power cut.
 
 use std::time::Duration;
 
@@ -106,6 +108,8 @@ impl FlushCut {
         let _stall = Box::pin(self.stall(work)).await?;
         let vms = self.vms()?;
         let names = vms.iter().map(|vm| vm.id().name).collect();
+        // One request cuts all members at the same instant, and `false` leaves them off. Each handle then finishes its
+        // own stop, which closes its connections.
         self.cluster.client().power_cut(names, self.torn, false).await?;
         try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
     }

@@ -76,6 +76,7 @@ async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Com
 
     #[expect(clippy::disallowed_methods, reason = "the caller starts this program")]
     let mut command = Command::new(program);
+    // The namespace is found through the *holder*, the process that runs the cluster's VMs and network.
     let holder_pid = status.pid.unwrap_or_default();
     join_network(&mut command, holder_pid, hosts_file).map_err(|e| {
         refusal

@@ -1,5 +1,6 @@
 //! Defines [`Link`], a builder for a network fault that delays, drops or damages frames instead of blocking them all.
-//! This file validates the settings and sends them to the holder, which applies them to the traffic.
+//! This file validates the settings and sends them to the *holder*, the process that runs the cluster's network, which
+//! applies them to the traffic.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

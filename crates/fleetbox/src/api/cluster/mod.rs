@@ -3,8 +3,8 @@
 //!
 //! A cluster is used through these files:
 //!
-//! 1. `builder` validates the options and asks an engine to start the members. `fork` fills in such a builder from a
-//!    snapshot that `snapshot` has saved.
+//! 1. `builder` validates the options and asks an *engine*, the part of fleetbox that manages one host's VMs, to start
+//!    the members. `fork` fills in such a builder from a snapshot that `snapshot` has saved.
 //! 2. This file looks up, adds, removes and stops members. `index` provides `cluster["db"]`.
 //! 3. `network`, `link`, `power` and `flush_cut` validate faults and send them to the holder, the process that runs the
 //!    cluster's VMMs and network. `fault_plan` injects faults on a schedule.
@@ -363,7 +363,8 @@ impl Cluster {
         }
 
         // VM names are unique across clusters, but concurrent tests may all add a member with the same name. In a
-        // test's cluster, that name therefore becomes the member's label, and the VM gets a random name.
+        // test's cluster, whose members have short *labels* besides their VM names, that name therefore becomes the
+        // label, and the VM gets a random name. A name that begins with the cluster's own name is used as it is.
         if uses_labels && !name.starts_with(self.name()) {
             let unique_name = Name::new(&format!("{}-x{}", self.name(), random::hex::<2>()?))?;
             return Ok(template.builder(&unique_name).labelled(requested_name));

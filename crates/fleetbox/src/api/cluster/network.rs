@@ -252,9 +252,11 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn capture(&self, path: impl AsRef<Path>) -> Result<Capture> {
+        // A test's transcript is reached through a member's session, so use the first member to record the file.
         if let Some(vm) = self.vms().first() {
             vm.session().note_capture(path.as_ref());
         }
+        // `None` captures all members instead of one.
         Capture::to_path(&self.client(), (None, self.network()?.as_ref()), path.as_ref()).await
     }
 

@@ -27,7 +27,8 @@ impl Cluster {
         // A power cut can lose the guests' journals, so collect their health problems first.
         Box::pin(save_findings_before_cut(&vms)).await;
 
-        // Separate requests would let some members outlive others, so one request kills all the VMMs.
+        // Separate requests would let some members outlive others, so one request kills all the VMMs. `None` keeps no
+        // unflushed blocks, and `false` leaves the members off.
         let names = vms.iter().map(|vm| vm.id().name).collect();
         self.client().power_cut(names, None, false).await?;
 

@@ -28,6 +28,7 @@ impl Cluster {
     /// ```
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
         let vms = self.lock_if_open()?.vms.clone();
+        // `true` marks it as a snapshot of a whole cluster.
         vm::snapshot::save(self.engine(), &vms, true, name).await
     }
 }

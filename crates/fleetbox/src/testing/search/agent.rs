@@ -1,10 +1,13 @@
 //! The connection to the *cluster agent* (`guest/cluster/agent.py`) in one VM, which runs that VM's server and clients.
 //!
-//! Both directions carry one JSON message on each line. All clients of the VM share the connection, so each request has
-//! an ID that its answer repeats. A background task sends the requests, hands each answer to the caller that waits for
-//! it, and passes all other events, such as the server's output and exits, to a callback.
+//! Both directions carry one JSON message on each line. The *server* is the program under test, and a client either
+//! runs a shell command for each operation or is *long-lived*: a program of the user's that answers one request line
+//! after another. All clients of the VM share the connection, so each request has an ID that its answer repeats. A
+//! background task sends the requests, hands each answer to the caller that waits for it, and passes all other events,
+//! such as the server's output and exits, to a callback.
 //!
-//! The agent survives a snapshot. It is *parked* first, which makes it wait for a new connection in each fork.
+//! The agent survives a snapshot. It is *parked* first, which makes it wait for a new connection in each *fork*, a VM
+//! restored from that snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -137,7 +140,7 @@ pub(super) struct ServerSettings {
     pub programs: Vec<Value>,
     /// The exit codes after which the agent restarts the server, instead of reporting a crash.
     pub allowed_exits: Vec<u8>,
-    /// A step of the plan may replace the programs with different executables.
+    /// One of the user's commands in the plan, such as an upgrade, may replace the programs with different executables.
     pub may_be_upgraded: bool,
     /// The VM has booted after a power cut, so systemd may have started the server before the agent.
     pub has_booted: bool,

@@ -1,10 +1,13 @@
-//! The main loop of fault searches and fault tests. It runs plans until one fails, and turns that run into a finding.
+//! The main loop of fault searches and fault tests. It runs plans until one fails, and turns that run into a *finding*,
+//! a failure that is stored for the user.
 //!
-//! 1. Plans run in parallel for as long as they pass. Each result is added to the report.
+//! 1. Plans, which are schedules of faults, run in parallel for as long as they pass. Each parallel slot is a *job*.
+//!    Each result is added to the report.
 //! 2. When a run does not pass, no new run starts. If the load of the other runs could explain the result, the plan is
 //!    run again by itself.
-//! 3. After an inconclusive run, the search continues. A failed run ends it: the run is stored at once, its plan is
-//!    *shrunk* to a smaller plan that fails in the same way, and that plan is repeated to measure how often it fails.
+//! 3. After an *inconclusive* run, which has shown no bug but has tested too little to pass, the search continues. A
+//!    failed run ends it: the run is stored at once, its plan is *shrunk* to a smaller plan that fails in the same way,
+//!    and that plan is repeated to measure how often it fails.
 //!
 //! The caller supplies the plans and a function that runs one, so nothing here deals with VMs.
 
@@ -33,7 +36,8 @@ const WARNINGS_PER_KIND_MAX: usize = 3;
 /// The job for a run that has the hosts to itself.
 const SOLO_JOB: usize = 0;
 
-/// Runs a plan on a new fork. The second argument is the number of the job, which determines the host.
+/// Runs a plan on a new *fork*, a copy of the cluster restored from a snapshot. The second argument is the number of
+/// the job, which determines the host.
 type RunPlan<'a> = &'a dyn Fn(FaultPlan, usize) -> LocalBoxFuture<'a, Result<RunResult>>;
 
 pub(super) struct NamedPlan {
@@ -197,6 +201,7 @@ impl<'a> Exploration<'a> {
         let was_parallel = self.jobs > 1;
         let first = match first {
             Ok(result) => result,
+            // Overload can also end a run with an error, but it does not explain an unreachable host.
             Err(error) if was_parallel && error.kind() != ErrorKind::HostUnreachable => {
                 return self.run_again(named, &error.line()).await;
             }
@@ -317,6 +322,7 @@ impl<'a> Exploration<'a> {
             ..self.report.clone()
         });
 
+        // A plan that the user has given is reported as it is, and an empty plan has nothing to shrink.
         let has_budget = self.settings.shrink_runs > 0 || self.settings.repeats > 0;
         let has_faults = !stored.finding.plan.steps().is_empty();
         if has_budget && has_faults && self.settings.plan.is_none() {
@@ -388,7 +394,8 @@ fn add_totals(coverage: &mut SearchCoverage, result: &RunResult) {
     coverage.ok += log.count(OperationOutcome::Ok);
     coverage.failed += log.count(OperationOutcome::Failed);
     coverage.unknown += log.count(OperationOutcome::Unknown);
-    // Only the plan's own faults count, and the first leader is not a change.
+    // Only the plan's own faults count, not those with a `purpose`, which the test has added for its checks. Likewise,
+    // the first leader is not a change.
     coverage.faults += log.faults.iter().filter(|fault| fault.purpose.is_none()).count();
     coverage.leader_changes += log.new_leaders().skip(1).count();
     coverage.unobserved_faults += result.unobserved_faults;

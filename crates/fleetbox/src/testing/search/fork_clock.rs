@@ -1,4 +1,5 @@
-//! Keeps the wall clocks of a forked cluster in agreement while they continue from the time of its snapshot.
+//! Keeps the wall clocks of a *fork*, a cluster restored from a snapshot, in agreement while they continue from the
+//! time of that snapshot.
 //!
 //! Letting the clocks jump to the present would be an unplanned fault: PostgreSQL, for example, drops its replication
 //! connections. But clocks that stay in the past disagree, because the members are restored one after another, and a
@@ -18,8 +19,8 @@ const READINGS_MAX: usize = 8;
 
 /// Whether forks of this cluster continue from the snapshot's time instead of jumping to the present.
 ///
-/// That only works for lean guests. With systemd, a time service would correct the clock, and after a boot the units
-/// would start before the clock could be set back.
+/// That only works for *lean* guests, which boot without systemd. With systemd, a time service would correct the clock,
+/// and after a boot the units would start before the clock could be set back.
 pub(super) fn keeps_snapshot_time(cluster: &Cluster) -> bool {
     cluster.iter().all(|vm| vm.record().is_lean())
 }

@@ -1,8 +1,8 @@
-//! Starts a new fork of the cluster for each run, and destroys it afterwards.
+//! Starts a new *fork*, a copy of the cluster restored from a snapshot, for each run, and destroys it afterwards.
 //!
 //! Every run therefore begins in the same state, whatever earlier faults have done. This file also contains the
 //! inspections that must happen while the fork still exists: the user's check, the guests' health check, and collecting
-//! the logs for a finding.
+//! the logs for a *finding*, the stored report of a failed run.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -41,6 +41,7 @@ pub(super) async fn with_snapshot<T>(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Snapshot) -> Result<T>,
 ) -> Result<T> {
+    // The claim keeps the snapshot from being removed as a leftover while it is in use.
     let (name, _claim) = trial::claim(cluster.engine(), "search").await?;
     let snapshot = cluster.snapshot(name.as_str()).await?;
     let result = Box::pin(work(&snapshot)).await;
@@ -110,7 +111,7 @@ pub(super) async fn run_check(
 
 /// Runs the health check on every VM of the fork, and groups the problems by what they mean for the verdict.
 ///
-/// Crashes on the members in `damaged_labels` are ignored, because the test has damaged their files.
+/// Crashes on the members in `damaged_labels` are ignored, because the test has corrupted their files.
 pub(super) async fn guest_health(
     fork: &Cluster,
     allowed: &AllowedHealth,
@@ -126,6 +127,8 @@ pub(super) async fn guest_health(
             problems.iter().filter(|problem| is_in_group(problem)).cloned().collect();
         if group.is_empty() { None } else { Some(format!("{title}:\n{}", health_report(&group))) }
     };
+    // `counts_during_boot` selects the kernel's reports and unexpected resets. It leaves out lockups and stalls, which
+    // a busy host can cause.
     let is_kernel_report =
         |problem: &Finding| problem.counts_during_boot() && !problem.is_kernel_failure();
     let is_crash = |problem: &Finding| {

@@ -1,7 +1,8 @@
-//! Writes a finding to a directory: its plans, its history, the members' logs, and an HTML page that presents them.
+//! Writes a *finding*, a failed run of a fault plan, to a directory: its plans, its history, the members' logs, and an
+//! HTML page that presents them.
 //!
-//! A finding is written as soon as a run fails, and again after its plan has been shrunk. `plot` draws the page's
-//! chart.
+//! A finding is written as soon as a run fails, and again after its plan has been *shrunk* to a smaller one that still
+//! fails. `plot` draws the page's chart.
 
 use std::collections::{BTreeMap, BTreeSet};
 // Writing to a `String` cannot fail, so the results of `write!` are dropped.

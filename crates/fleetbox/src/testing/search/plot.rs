@@ -1,4 +1,4 @@
-//! Draws the SVG chart on a finding's page, which plots the latency of each operation against the faults.
+//! Draws the SVG chart on a failed run's page, which plots the latency of each operation against the faults.
 //!
 //! The horizontal axis is the run's time. From top to bottom, the chart contains a row for each fault, a panel for each
 //! member, and the time axis. In a panel, each operation is a point at its start time, on a logarithmic latency scale.
@@ -49,7 +49,8 @@ pub(super) struct LatencyPlot {
 impl LatencyPlot {
     /// Returns the chart as an `<svg>` element. The operations whose indexes are in `evidence` are circled.
     pub(super) fn draw(log: &HistoryLog, evidence: &BTreeSet<usize>) -> String {
-        // The chart leaves out the time before the fork, in which the inherited operations ran.
+        // A run that was restored from a snapshot inherits the operations from before it. The chart leaves out their
+        // time.
         let end = end_time(log);
         let mut plot = Self { start: log.forked_at, end, shapes: String::new(), bottom: 0.0 };
 

@@ -1,9 +1,10 @@
-//! Tracks one member's server from the events of its cluster agent: what the server consists of, what it has printed,
-//! and whether each of its exits is a problem.
+//! Tracks one member's *server*, the program under test, from the events of the *cluster agent* that runs it in the
+//! guest: what the server consists of, what it has printed, and whether each of its exits is a problem.
 //!
-//! An exit is not always a bug. The user may allow its exit code, a fault may have caused it, or only a worker may have
-//! ended. Such exits are just logged. Any other exit is a [`ServerTrouble`], which ends the run. Everything in an event
-//! comes from the guest, so its size is limited and its text is made safe to print.
+//! An exit is not always a bug. The user may allow its exit code, a fault may have caused it, or only a *worker*, a
+//! process that the server has forked, may have ended. Such exits are just logged. Any other exit is a
+//! [`ServerTrouble`], which ends the run. Everything in an event comes from the guest, so its size is limited and its
+//! text is made safe to print.
 
 use std::fmt::Write;
 
@@ -67,13 +68,14 @@ pub(super) struct ServerState {
     /// The end of the server's output. Each line begins with its time of arrival on the clock of `history`.
     pub output: String,
     history: History,
-    /// The machine ID of the saved VM if this is a fork of a running server, and otherwise empty.
+    /// The machine ID of the saved VM if this VM was restored from a snapshot with its server running, and otherwise
+    /// empty.
     pub machine_id: String,
     /// How often the VM has lost power in this run.
     pub power_cuts: usize,
     /// Whether the VM is on and its agent has been configured.
     pub is_on: bool,
-    /// The test has damaged the server's files, so the server is allowed to exit or to refuse to start.
+    /// The test has corrupted the server's files, so the server is allowed to exit or to refuse to start.
     pub is_damaged: bool,
     harmless_exit_count: usize,
     trouble_count: usize,
@@ -149,6 +151,7 @@ impl ServerState {
             || allowed.matches(&format!("{description}: {}[0]: segfault", exit.process));
 
         let explanation = match exit.cause {
+            // A program that cannot be executed is a mistake in the test, so not even damaged files excuse it.
             ExitCause::Crash if exit.code.is_some_and(|code| CANNOT_RUN_CODES.contains(&code)) => {
                 return Some(ServerTrouble::CannotRun(description));
             }
@@ -156,7 +159,8 @@ impl ServerState {
             ExitCause::Allowed => "the test allows that",
             ExitCause::Worker if is_allowed_segfault() => "the test allows that",
             ExitCause::Fault => "a fault made its watchdog end it",
-            // The next two exits are routine in some systems, so the report only mentions them.
+            // The next two exits are routine in some systems, so the report only mentions them: one of several workers
+            // has ended with an error, or one of several programs without one.
             ExitCause::OneOfWorkers => {
                 self.add_note(&format!("a worker of {description}"));
                 self.log_harmless_exit(RunEvent::NotTested(format!(

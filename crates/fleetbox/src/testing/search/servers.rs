@@ -1,10 +1,13 @@
-//! Controls the servers of one run through a cluster agent in each VM.
+//! Controls the *servers* of one run, the programs under test, through a helper program in each VM, the *cluster
+//! agent*.
 //!
 //! A fault plan can only act on VMs. [`Servers`] lets it also kill, pause and restart the server inside a VM, and start
 //! the server again after a power cut. In the other direction, it passes each agent's events to that member's
 //! [`ServerState`], and signals the run when there is *trouble*: an unexpected exit, a lost agent or a broken client.
 //!
-//! Here a *member* is a VM that runs a server. The cluster's other VMs only get an agent to observe the faults.
+//! Here a *member* is a VM that runs a server. The cluster's other VMs only get an agent to observe the faults. A
+//! *fork* is a cluster restored from a snapshot. Agents are *parked* before the snapshot, which makes them wait for a
+//! new connection in each fork.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -381,6 +384,7 @@ impl Servers {
             ServerAction::Restart => (ServerCall::Start, "started"),
             ServerAction::Pause => (ServerCall::Pause, "paused"),
             ServerAction::Resume => (ServerCall::Resume, "resumed"),
+            // A boot leaves no parked agent, so this starts a new one, which starts the server.
             ServerAction::StartAfterBoot => return self.connect(member, index, vm, false).await,
             ServerAction::ExpectPowerCut => {
                 // The connection stays open, so that operations can be acknowledged right up to the cut.

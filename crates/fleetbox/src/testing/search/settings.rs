@@ -15,7 +15,7 @@ pub(super) type LatestReport = Arc<Mutex<Option<SearchReport>>>;
 
 #[derive(Debug)]
 pub(super) struct SearchSettings {
-    /// The name of the directory in which findings are stored.
+    /// The name of the directory in which *findings*, the reports of failed runs, are stored.
     pub title: String,
     /// The number of random plans.
     pub plans_max: usize,

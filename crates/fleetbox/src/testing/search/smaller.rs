@@ -15,6 +15,7 @@ const TIME_MIN: Duration = Duration::from_millis(500);
 /// later candidate simplifies a single step.
 pub(super) fn smaller_plans(plan: &FaultPlan) -> Box<dyn Iterator<Item = FaultPlan> + '_> {
     let steps = plan.steps();
+    // `without_runs` removes consecutive steps: each half, each quarter, and so on down to single steps.
     let candidates = without_runs(steps.to_vec())
         .chain(replace_each_step(steps, with_simpler_cut))
         .chain(replace_each_step(steps, with_fewer_members))
@@ -39,8 +40,8 @@ fn replace_each_step(
     })
 }
 
-/// For a power cut that is aimed at a flush or an acknowledgement, returns the cut without torn writes, and the cut at
-/// an earlier flush. Any other step has no such variants.
+/// For a power cut that is aimed at a flush or an acknowledgement, returns the cut without *torn* writes (unflushed
+/// blocks that survive), and the cut at an earlier flush. Any other step has no such variants.
 fn with_simpler_cut(step: &PlanStep) -> Vec<PlanStep> {
     let mut without_torn_writes = step.clone();
     if let PlannedFault::CutAtFlush { torn, .. } | PlannedFault::CutAfterAck { torn, .. } =

@@ -1,7 +1,7 @@
 //! Formats a [`SearchReport`] as text.
 //!
-//! [`SearchReport::summary`] is the full report for a person to read. The `Display` output of a report with a finding
-//! is a valid plan file, with the details in comment lines.
+//! [`SearchReport::summary`] is the full report for a person to read. The `Display` output of a report with a
+//! *finding*, a fault plan that has failed, is a valid plan file, with the details in comment lines.
 
 use std::fmt;
 

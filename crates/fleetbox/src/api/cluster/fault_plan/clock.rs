@@ -52,6 +52,7 @@ impl ClockProgram {
     async fn start(vm: &Vm, has_jumps: bool) -> Result<Self> {
         let mut command = vm.python(&CLOCK);
         command.prefer_agent();
+        // For jumps, the program first runs a script that stops the guest's time service, which would undo them.
         if has_jumps {
             command.args(["jump", &BEFORE_JUMP.code()]);
         } else {
@@ -90,6 +91,7 @@ struct ClockSetter {
 
 impl ClockSetter {
     async fn start(vm: &Vm, has_jumps: bool, servers: Option<&dyn PlanServers>) -> Result<Self> {
+        // A fault test already has an agent in the guest that can set the clock.
         let mover = match servers.and_then(|servers| servers.clock_of(vm)) {
             Some(running) => running,
             None => Arc::new(ClockProgram::start(vm, has_jumps).await?),
@@ -146,7 +148,7 @@ impl PlanClock {
         }
     }
 
-    /// Moves the clock by `by_ms`, unless `boot` has ended.
+    /// Moves the clock by `by_ms`, unless a power cut has ended `boot`.
     pub(super) async fn jump(&self, vm: &Vm, by_ms: i64, boot: &MemberBoot) -> Result<()> {
         let mut slot = self.setter.lock().await;
         if boot.has_ended() {

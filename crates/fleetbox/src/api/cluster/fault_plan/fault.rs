@@ -87,8 +87,9 @@ pub enum PlannedFault {
         /// The member.
         vm: String,
     },
-    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. Older content dates from
-    /// the start of the plan, or from the start of the step if the member was damaged or powered off earlier.
+    /// [`Vm::damage`](crate::Vm::damage). Only a read error is healed when the fault ends. For damage that restores a
+    /// file's older content, that content dates from the start of the plan, or from the start of the step if the member
+    /// was damaged or powered off earlier.
     ///
     /// A fault test kills the server first, and starts it again right after the damage.
     /// There, a bit flip with an even seed hits one of the written values, if it can find one.
@@ -297,7 +298,7 @@ impl PlannedFault {
         }
     }
 
-    /// The seed of a power cut with torn writes.
+    /// The seed of a power cut with *torn* writes, which chooses the unflushed blocks that survive.
     pub(super) fn torn_seed(&self) -> Option<u64> {
         match self {
             Self::TornCut { seed, .. } => Some(*seed),

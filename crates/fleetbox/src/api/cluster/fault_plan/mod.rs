@@ -72,8 +72,8 @@ pub struct FaultPlan {
     seed: Option<u64>,
     /// The steps, in the order in which they begin.
     steps: Vec<PlanStep>,
-    /// The measurements that a fault test stored with this plan when it saved it as a finding. They do not change the
-    /// schedule, so they are neither compared nor printed.
+    /// The measurements that a fault test stored with this plan when the plan failed. They do not change the schedule,
+    /// so they are neither compared nor printed.
     pub(crate) measurements: Option<String>,
 }
 

@@ -41,8 +41,8 @@ pub struct PlanOutcome {
 }
 
 impl PlanReport {
-    /// Returns the faults that started at least one second late. Each was also logged as a warning. Damage and aimed
-    /// cuts wait for the guest by design, and are not listed.
+    /// Returns the faults that started at least one second late. Each was also logged as a warning. File damage, and
+    /// power cuts that are aimed at a flush or an acknowledgement, wait for the guest by design, and are not listed.
     pub fn late(&self) -> impl Iterator<Item = &PlanOutcome> {
         self.delayed().filter(|outcome| {
             let kind = outcome.step.fault.kind();

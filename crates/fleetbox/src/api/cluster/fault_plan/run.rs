@@ -6,6 +6,9 @@
 //!
 //! A *VM-level* fault acts on a VM or its server, such as a power cut, pause or clock jump, and a member can have only
 //! one at a time. An *aimed cut* is a power cut that waits for a disk flush or an acknowledged write.
+//!
+//! *Damage* is the deliberate corruption of a guest's file. The *holder* is the process that runs the cluster's VMs and
+//! network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -98,7 +101,8 @@ impl Cluster {
         if plan.steps.is_empty() {
             return Ok(PlanReport { outcomes: Vec::new(), took: Duration::ZERO });
         }
-        // Without this hold the holder would exit while all members are off.
+        // A *hold* is a connection that keeps the holder alive, here without naming a member. The holder would
+        // otherwise exit while all members are off.
         let mut hold = self.client().hold(None).await?;
         let gates = gates(plan);
         let vms = gates.keys().map(|name| self.vm(name)).collect::<Result<Vec<_>>>()?;
@@ -307,7 +311,8 @@ impl PlanRun<'_> {
             () = self.stopped() => return Ok(None),
             locks = self.lock_members(&step.fault) => locks,
         };
-        // A clock jump needs a reply from the guest, and a busy guest must not delay later faults.
+        // A clock jump needs a reply from the guest, and a busy guest must not delay later faults. So a jump only waits
+        // for its turn, and then releases the locks.
         let vm_locks = if step.fault.kind() == PlanKind::ClockJump {
             drop(vm_locks);
             None
@@ -346,6 +351,7 @@ impl PlanRun<'_> {
         }
 
         active.heal(self.cluster, &clocks).await?;
+        // fleetbox's own tests can disable faults, and then there is no server to restart or resume.
         if !env::are_faults_inert() {
             self.act_on_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
         }
@@ -402,6 +408,7 @@ impl PlanRun<'_> {
         if prepared.is_none() {
             prepared = storage::prepare_damage(self.cluster, &step.fault).await?;
         }
+        // Only a damage step has anything prepared.
         if let Some(prepared) = prepared {
             let vm = self.cluster.vm(step.fault.members()[0])?;
             let faults = storage::damage(vm, prepared, self.servers).await?;

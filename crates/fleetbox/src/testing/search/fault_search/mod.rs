@@ -2,7 +2,7 @@
 //!
 //! The *workload* is a Rust closure that uses the cluster while faults are injected, and the *check* is a closure that
 //! inspects the cluster afterwards. This file collects the settings and takes the snapshot. `run` then runs each plan
-//! on a fork of that snapshot.
+//! on a *fork*, a new cluster restored from that snapshot.
 
 mod run;
 

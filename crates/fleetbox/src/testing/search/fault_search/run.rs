@@ -1,8 +1,9 @@
 //! Carries out a [`FaultSearch`]: one run without faults, and then a run for each random plan.
 //!
-//! Each run executes the user's workload during the plan's faults, and then the user's check. A search knows nothing
-//! else about the system, so a run can pass without having tested anything, for example if the workload talks to the
-//! wrong cluster or a server never comes back. The search looks for signs of that, and reports them as warnings.
+//! Each run gets a *fork*, a copy of the cluster restored from a snapshot. It executes the user's workload during the
+//! plan's faults, and then the user's check. A search knows nothing else about the system, so a run can pass without
+//! having tested anything, for example if the workload talks to the wrong cluster or a server never comes back. The
+//! search looks for signs of that, and reports them as warnings.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -86,7 +87,8 @@ impl SearchRuns<'_> {
             .await
     }
 
-    /// Runs the workload for `duration` without faults, which must pass. Returns the control's warning, if any.
+    /// Runs the workload for `duration` without faults, which must pass. A *control* may follow, which repeats the
+    /// workload on the paused fork. Returns the control's warning, if any.
     async fn baseline(&self, fork: &Cluster, duration: Duration) -> Result<Option<SearchWarning>> {
         let result = self.run_plan(fork, &FaultPlan::of([])?, duration).await?;
         if let Some(failure) = result.failure {
@@ -98,6 +100,7 @@ impl SearchRuns<'_> {
 
         let acknowledged = result.history.log().count(OperationOutcome::Ok) as u32;
         let wants_control = self.search.has_control || self.search.settings.is_strict;
+        // The control shows nothing if the workload records no acknowledgements even on a running fork.
         if !wants_control || acknowledged == 0 || !fork.plan_kinds().contains(&PlanKind::Pause) {
             return Ok(None);
         }
@@ -260,7 +263,8 @@ impl SearchRuns<'_> {
     }
 }
 
-/// Adds the first trouble of a restarted server to the result. An exit replaces a failure of the workload or the check.
+/// Adds the first problem with a restarted server or its agent to the result. An exit replaces a failure of the
+/// workload or the check.
 fn add_server_trouble(result: &mut RunResult) -> Result<()> {
     let trouble = result.history.log().troubles().next();
     match trouble {

@@ -7,6 +7,9 @@
 //!    and which members accept reads and writes. The running cluster is then saved for all later runs to fork.
 //! 2. Measurements that disturb the cluster follow: a `failover`, the use of `storage`, and the effect of a pause. A
 //!    *control* pauses all servers and expects writes to fail, which shows that the clients really depend on them.
+//!
+//! Each run uses a *fork*, a copy of the cluster restored from a snapshot, which it gets from the `site`, the test's
+//! state on one host. The *load* is the clients' continuous stream of writes and reads.
 
 use std::time::Duration;
 
@@ -137,7 +140,8 @@ impl FaultTest {
         let began = Instant::now();
         run.await_ready().await?;
 
-        // The start time ends when the cluster first works, so it never includes the preload.
+        // The start time ends when the cluster first works, so it never includes the *preload*, the data that is
+        // written before any fault.
         if run.needs_preload() {
             clients.with_load(run.await_formation()).await?;
             profile.start_time = began.elapsed();
@@ -150,7 +154,8 @@ impl FaultTest {
             if !run.needs_preload() {
                 profile.start_time = formed_at - began;
             }
-            // The processes that live from here to the end of the run count as the server's programs.
+            // The processes that live from here to the end of the run count as the server's programs, which later runs
+            // expect to find running.
             clients.servers.call_all(ServerCall::MarkProcesses).await;
             report.coverage.operations_per_s = measure_throughput(clients).await;
             clients.drain().await;
@@ -168,7 +173,8 @@ impl FaultTest {
         profile.operation_timeout = Some(timeout);
         clients.timeout.send_replace(timeout);
 
-        // The next two steps only apply to a register.
+        // The next two steps only apply to a *register*, a single value that each write replaces. They check that a
+        // write and a compare-and-set work while no other client writes.
         run.quiet_round(None).await;
         run.try_cas(Duration::ZERO).await.map_err(|detail| {
             let hint = "--cas must store $FLEETBOX_VALUE and exit with 0 if the register holds $FLEETBOX_EXPECTED";
@@ -197,8 +203,8 @@ impl FaultTest {
         }
         profile.apply_availability(self.availability);
 
-        // Measuring the storage takes long, so it comes second. Otherwise the cluster would have had more time to form
-        // before the failover than it gets in any scenario.
+        // Measuring the storage takes a long time, so it comes second. Otherwise the cluster would have had more time
+        // to form before the failover than it gets in any scenario.
         if self.needs_storage_profile(profile.has_durable_disks()) {
             // If the cluster does not recover from the failover, a scenario will report that.
             drop(run.clients.with_load(run.await_recovery()).await);

@@ -1,7 +1,8 @@
 //! Measures a *failover*: how long the other members need to accept writes again after the leader has been isolated.
 //!
-//! This is part of the baseline. The result determines how long each scenario's faults last. By default it also decides
-//! whether writes must succeed during faults, because a system with a fixed primary makes no such promise.
+//! This is part of the *baseline*, which measures the system before any plan runs, and stores the results in its
+//! *profile*. The failover time determines how long the faults of each *scenario*, a built-in plan, last. By default it
+//! also decides whether writes must succeed during faults, because a system with a fixed primary makes no such promise.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ impl FaultTest {
     }
 
     /// Returns the failover time, or `None` if there is no failover within the recovery timeout. It also sets the
-    /// profile's `writes_alone`. The load must be running.
+    /// profile's `writes_alone` if an isolated member acknowledges a write. The clients must be writing.
     ///
     /// If the leader is unknown, each member is isolated in turn, and the longest time counts.
     pub(super) async fn measure_failover(

@@ -3,6 +3,9 @@
 //! Some bugs only appear after a compaction, a snapshot transfer or a membership change. To provoke those, a user can
 //! replace the write and read commands with a fast *long-lived client*, *preload* data before the first fault, and
 //! define *steps*, which are commands that plans run between or during faults. Parallel runs are also set up here.
+//!
+//! A test *saves* the cluster in a snapshot once its servers run. It then runs *scenarios*, which are built-in plans,
+//! and random plans, each on a copy of that snapshot.
 
 use std::time::Duration;
 
@@ -152,6 +155,7 @@ impl FaultTest {
             return Ok(());
         }
         let Some(chosen) = &self.scenarios else { return Ok(()) };
+        // `lagging-follower` works without steps, but runs them if there are any.
         let runs_steps = |scenario: &FaultScenario| {
             scenario.needs(ScenarioNeed::Steps) || *scenario == FaultScenario::LaggingFollower
         };

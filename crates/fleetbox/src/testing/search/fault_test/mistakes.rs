@@ -1,7 +1,8 @@
 //! Recognizes mistakes in the user's commands from the result of the run without faults.
 //!
 //! If a test goes wrong before any fault, a wrong command is more likely than a bug in the system. Such a result
-//! becomes an error with a hint, instead of a finding. Lost, stale and duplicated values remain findings.
+//! becomes an error with a hint, instead of a *finding*, a reported bug. Lost, stale and duplicated values remain
+//! findings.
 
 use super::FaultTest;
 use super::run::TestRun;
@@ -12,8 +13,8 @@ use crate::testing::search::run_result::RunResult;
 use crate::testing::search::server_state::{ServerKind, client_error, start_error};
 
 impl FaultTest {
-    /// Adds a hint to a lost or duplicated value, which the user's preload command may have caused. It remains a
-    /// finding, because a bulk load may just as well have triggered a real bug.
+    /// Adds a hint to a lost or duplicated value, because the user's *preload* command, which stores data before any
+    /// fault, may have caused it. It remains a finding, because a bulk load may just as well have triggered a real bug.
     pub(super) fn add_preload_hint(&self, result: &mut RunResult) {
         if let Some(failure) = &mut result.failure
             && self.load.preload_command.is_some()
@@ -47,7 +48,7 @@ impl FaultTest {
 
         // Writes were acknowledged, but no read ever returned a value. The write command has probably not stored the
         // value, for example because the user's own shell expanded `$FLEETBOX_VALUE` to nothing. A long-lived client
-        // does not use that variable.
+        // (`load.client`) gets its values on standard input instead.
         let has_read_nothing =
             !result.history.log().operations.iter().any(OperationRecord::has_read_a_value);
         if has_formed && result.failure.is_some() && has_read_nothing && self.load.client.is_none()

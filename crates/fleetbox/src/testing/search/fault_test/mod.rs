@@ -1,7 +1,8 @@
 //! The public builder [`FaultTest`], which tests a replicated system given only shell commands to start, write and
 //! read.
 //!
-//! The parent module defines the general terms. A fault test adds these:
+//! A *plan* is a schedule of faults. Each *run* executes one plan on a *fork*, a copy of the cluster restored from a
+//! snapshot, and a failed run is stored as a *finding*. A fault test adds these terms:
 //!
 //! - The *baseline* is the first part of a test. It checks the commands without faults, and measures the system, for
 //!   example how long a failover takes. The results are the system's *profile*.

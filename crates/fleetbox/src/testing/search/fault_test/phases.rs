@@ -40,8 +40,9 @@ pub(super) fn phases(plan: &FaultPlan) -> Vec<PlanPhase> {
 impl PlanPhase {
     /// If the phase damages files, makes its gap a part of the phase itself.
     ///
-    /// Damage is prepared when the phase begins, and `old-block` damage needs the files to change after that. The gap
-    /// gives the server the time to change them, so it has to come after the preparation.
+    /// Damage is prepared when the phase begins, and `old-block` damage, which puts a block's earlier contents back,
+    /// needs the files to change after that. The gap gives the server the time to change them, so it has to come after
+    /// the preparation.
     pub(super) fn include_gap_before_damage(&mut self) {
         if self.steps.iter().any(|step| step.fault.kind() == PlanKind::Damage) {
             let gap = std::mem::take(&mut self.gap);

@@ -1,9 +1,14 @@
 //! Drives a fault test from start to finish.
 //!
-//! 1. If the user's plan comes from a stored finding, it runs at once, and ends the test if it still fails.
-//! 2. The baseline checks the commands and measures the system.
-//! 3. The scenarios and the random plans, or else the user's plan, run until one fails (`explore`).
+//! 1. If the user's plan comes from a *finding*, the stored failure of an earlier test, it runs at once, and ends the
+//!    test if it still fails.
+//! 2. The *baseline* checks the commands without faults, and measures the system. The results are its *profile*.
+//! 3. The *scenarios* (built-in plans) and the random plans, or else the user's plan, run until one fails (`explore`).
 //! 4. If none has failed, any problem that occurred during the baseline's measurements is reported.
+//!
+//! A *site* is the test's state on one host. It gives each run a *fork*, a copy of the cluster restored from a
+//! snapshot. To *investigate* a failed run is to store it as a finding, shrink its plan, and measure how often that
+//! plan fails.
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -42,13 +47,15 @@ pub fn run_fault_test(
     let began = Instant::now();
     test.validate()?;
 
-    // Each host has to run the setup, so a host that would get no plan is not worth using.
+    // Each host has to run the setup, so a host that would get no plan is not worth using. Extra Kubernetes pods are
+    // only created as hosts if the user has set the number of parallel jobs.
     let spread = HostSpread {
         hosts_max: test.load.jobs.unwrap_or(usize::MAX).min(test.estimated_plan_count()),
         adds_pods: test.load.jobs.is_some(),
     };
     with_started(vms, command_line, spread, |running, starts| {
         let sources: Vec<_> = starts.into_iter().map(ForkSource::new).collect();
+        // The first host's VMs are already running, so its first run uses them. `Take::take` wraps them in a `Cluster`.
         sources[0].already_running.set(Some(Cluster::take(running.fleet)));
         running.runtime.block_on(test.run_on(sources, began, check))
     })
@@ -106,7 +113,8 @@ impl FaultTest {
         let run = |plan, _job| self.run_plan(plan, site, &stored.system, check).boxed_local();
         let mut result = run(plan.clone(), 0).await?;
 
-        // Outdated timeouts may have caused an outage, in which case it is downgraded to a warning.
+        // The timeouts come from the finding's measurements, and may be too short for this host or program. A failure
+        // that a timeout can explain is therefore only a warning, unless the finding was of the same kind.
         if let Some(outage) = result.failure.take_if(|failure| !stored.is_conclusive(failure)) {
             let message = format!("in {origin}, {}", outage.message);
             let hint = "if those are outdated, delete the line `# measured` from the plan";
@@ -187,6 +195,8 @@ impl FaultTest {
         let mut report = new_exploration(report).run_all(&mut plans).await?;
 
         report.coverage.not_tested.extend(profile.not_tested(self.availability));
+        // List the forks that were discarded because forking itself disturbed the cluster, for example by changing its
+        // leader.
         for site in sites {
             report.coverage.not_tested.extend(site.discarded.take());
         }
@@ -210,6 +220,10 @@ impl FaultTest {
         profile: &SystemProfile,
         check: SearchCallback<'_>,
     ) -> Result<RunResult> {
+        // Plan files from before `--until` existed must keep their meaning: if the clients write at full speed, a long
+        // kill of a follower that overlaps no other fault lasts until the follower has missed many writes.
+        // `with_implied_lag` adds that end condition to such kills. Throttled clients would not reach that number of
+        // writes in time, and a single member has no follower.
         let can_lag = self.is_unthrottled() && profile.members.len() > 1;
         let plan = if can_lag { with_implied_lag(&plan)? } else { plan };
         let member_count = Cell::new(0);
@@ -226,10 +240,11 @@ impl FaultTest {
             return Ok(result);
         }
 
-        // The rejoin proof (`run/proof.rs`) isolates members until only the smallest possible majority is left, and
-        // expects a write. Some correct systems cannot do that: five members that keep three copies of each value
-        // survive the loss of any one member, but not of any two. So the failure only stands if a healthy cluster
-        // passes the proof, or if the user has promised that any one of three members may be missing.
+        // After the faults, the *rejoin proof* (`run/proof.rs`) checks that the affected members are back: it isolates
+        // others until only the smallest possible majority is left, and expects a write. Some correct systems cannot do
+        // that: five members that keep three copies of each value survive the loss of any one member, but not of any
+        // two. So the failure only stands if a healthy cluster passes the proof, or if the user has promised that any
+        // one of three members may be missing.
         let is_promised = self.availability == Availability::Majority && member_count.get() == 3;
         if is_promised || profile.works_with_bare_majority.get() == Some(&true) {
             return Ok(result);
@@ -237,6 +252,8 @@ impl FaultTest {
 
         let progress = &self.settings.progress;
         progress.say("control: a bare majority of a healthy cluster should accept writes");
+        // A run with an empty plan applies the proof to every member. If it fails in some other way, it has found a bug
+        // of its own, which is reported instead.
         let mut control = run_once(&FaultPlan::of([])?).await?;
         let control_passes_proof = !has_failed_rejoin_proof(&control);
         if control_passes_proof && let Some(failure) = &mut control.failure {
@@ -250,7 +267,8 @@ impl FaultTest {
         if works_with_bare_majority {
             return Ok(result);
         }
-        // The proof ended the first run early. From now on it is skipped, so run the plan again for a full verdict.
+        // The proof ended the first run early. Runs skip the proof now that `works_with_bare_majority` is false, so run
+        // the plan again for a full verdict.
         run_once(&plan).await
     }
 

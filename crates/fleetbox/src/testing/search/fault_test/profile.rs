@@ -1,4 +1,5 @@
-//! The *profile* of the system under test: what the baseline has measured about it, and what follows from that.
+//! The *profile* of the system under test: what the test has measured about it before any plan runs (the *baseline*),
+//! and what follows from that.
 //!
 //! Later runs take their timeouts and fault durations from the profile. They also only require what the healthy system
 //! has shown that it can do. If followers refuse reads even without faults, for example, they need not answer reads
@@ -17,8 +18,8 @@ use crate::testing::search::server_state::ServerProfile;
 
 const FAULT_LENGTH_MIN_S: u64 = 4;
 
-/// The default profile assumes nothing about the system. A finding stores the serialized fields in its plan file, so
-/// that the plan can run again without a baseline (`rerun`).
+/// The default profile assumes nothing about the system. A stored failure (a *finding*) includes the serialized fields
+/// in its plan file, so that the plan can run again without a baseline (`rerun`).
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct SystemProfile {
@@ -74,7 +75,8 @@ impl SystemProfile {
     }
 
     pub(super) fn has_durable_disks(&self) -> bool {
-        // The baseline only lists torn power cuts if every member has a durable disk.
+        // A *durable* disk loses its unflushed writes in a power cut. The baseline only lists torn cuts, which keep
+        // some of those writes, if every member has such a disk.
         self.kinds.contains(&PlanKind::TornCut)
     }
 

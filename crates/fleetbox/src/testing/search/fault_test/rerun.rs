@@ -1,8 +1,10 @@
 //! Reads the measurements that a finding stores in its plan file, so that the plan can run again without a baseline.
 //!
-//! A user who is testing a fix then learns quickly if the bug is still there. But the program or the host may have
-//! changed since the measurements were taken, so this early run can only fail the test. If it passes, the test starts
-//! from the beginning, and only the later runs count toward a pass.
+//! A *finding* is the stored failure of an earlier test, and the *baseline* is the slow first part of a test, which
+//! measures the system to choose its timeouts. Without a baseline, a user who is testing a fix learns quickly if the
+//! bug is still there. But the program or the host may have changed since the measurements were taken, so this early
+//! run can only fail the test. If it passes, the test starts from the beginning, and only the later runs count toward a
+//! pass.
 
 use std::time::Duration;
 
@@ -41,6 +43,7 @@ impl StoredMeasurements {
         // The user may have added or removed `--leader` since the finding.
         let finds_leader_the_same_way =
             test.leader.is_some() == (system.leader == Some(ClientCommand::Leader));
+        // A role such as `@leader` can only be replaced with a member if the leader can be identified.
         let can_resolve_roles = system.leader.is_some() || !plan.has_roles();
         if !(is_plausible && finds_leader_the_same_way && can_resolve_roles) {
             return None;

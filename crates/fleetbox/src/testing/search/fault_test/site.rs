@@ -1,9 +1,9 @@
 //! Provides the runs on one host, a *site*, with clusters whose servers are already running.
 //!
 //! Starting the servers and preloading their data is slow. A site therefore does it once, saves the running cluster,
-//! and gives each run a fork of that snapshot. The fallback is *fresh servers*: the run gets VMs without running
-//! servers, and starts and preloads its own. That happens if the VMs cannot be saved, or if forking keeps *disturbing*
-//! the system, for example by making a server exit or the leader change before any fault.
+//! and gives each run a *fork*, a cluster restored from that snapshot. The fallback is *fresh servers*: the run gets
+//! VMs without running servers, and starts and preloads its own. That happens if the VMs cannot be saved, or if forking
+//! keeps *disturbing* the system, for example by making a server exit or the leader change before any fault.
 
 use std::cell::{Cell, RefCell};
 
@@ -88,6 +88,8 @@ impl<'a> TestSite<'a> {
         let (name, claim) = trial::claim(run.fork.engine(), "search").await?;
         let saved_run = run.park(leader).await?;
         let mut snapshot = run.fork.snapshot(name.as_str()).await?;
+        // If possible, the forks' wall clocks continue from the snapshot's time, since a jump would be an unplanned
+        // fault.
         snapshot.forking =
             if keeps_snapshot_time(run.fork) { Forking::RestoreInPast } else { Forking::Restore };
         Ok(Some(SavedCluster {
@@ -112,8 +114,8 @@ impl<'a> TestSite<'a> {
         }
     }
 
-    /// Starts a cluster and its servers just to save them. A snapshot stays on its host, so every site except the
-    /// baseline's has to do this.
+    /// Starts a cluster and its servers just to save them. A snapshot stays on its host, so every site has to do this,
+    /// except the one that has saved the test's first run.
     async fn start_and_save(&self, profile: &SystemProfile) -> Result<Option<SavedCluster>> {
         let no_faults = FaultPlan::of([])?;
         self.forks
@@ -160,6 +162,7 @@ impl<'a> TestSite<'a> {
                 saved.map(|saved| ForkSource::new(self.forks.start.forked(saved.snapshot.clone())));
             let source = saved_source.as_ref().unwrap_or(&self.forks);
 
+            // A run has *settled* once its cluster works and its faults may begin.
             let mut has_settled = false;
             let try_run = source.with_fork(async |fork| {
                 let saved_run = saved.map(|saved| &saved.run);
@@ -171,7 +174,7 @@ impl<'a> TestSite<'a> {
             });
             let mut result = try_run.await;
 
-            // A finding counts even before the first fault, since no correct server answers a fork with a crash or a
+            // A failure counts even before the first fault, since no correct server answers a fork with a crash or a
             // wrong read.
             let has_finding = result.as_ref().is_ok_and(|result| result.failure.is_some());
             if let Some(saved) = saved
@@ -183,7 +186,7 @@ impl<'a> TestSite<'a> {
             }
 
             // Forking does not explain an exit that has not recurred, so it may be a rare bug. Further runs use fresh
-            // servers, where such an exit is a finding.
+            // servers, where such an exit fails the test.
             if let Ok(result) = &mut result
                 && let Some(warning) = exit_warning
             {
@@ -225,6 +228,7 @@ impl<'a> TestSite<'a> {
             }
             // Any other exit gets one more fork. If forking causes the exit, it happens there too.
             if result.has_exited_in_fork {
+                // A second exit shows that forking is the cause, so the warning about the first is withdrawn.
                 if exit_warning.is_some() {
                     *exit_warning = None;
                     gives_up = true;

@@ -1,9 +1,10 @@
-//! Measures how the system uses its disk, for the scenarios that damage its files or cut the power at a disk flush.
+//! Measures how the system uses its disk, for the *scenarios* (built-in fault plans) that *damage*, or corrupt, its
+//! files or cut the power at a disk flush.
 //!
 //! The damage scenarios need to know how many files match each `--damage` pattern, and which kinds of damage work on
 //! them. `cut-at-flush` needs the sizes of the server's flushes, to tell an ordinary commit from a rarer operation such
-//! as a compaction. The baseline measures both, and `scenarios/storage.rs` builds the plans. This file also validates
-//! the damage settings.
+//! as a compaction. Both are measured before any plan runs, and `scenarios/storage.rs` builds the plans. This file also
+//! validates the damage settings.
 
 use std::time::Duration;
 
@@ -48,10 +49,11 @@ impl FaultTest {
         let damages_files =
             !self.damage.is_empty() || plan_steps.any(|step| step.fault.kind() == PlanKind::Damage);
         if damages_files {
-            // A bit flip is aimed at a written value. In a file, small values would look like lengths and indexes.
+            // To flip a bit in a written value, the guest must find that value in a file, where small values would look
+            // like lengths and indexes.
             RECOGNIZABLE_VALUES
         } else if self.load.preload_command.is_some() {
-            // The smaller values are reserved for the preload command.
+            // The smaller values are reserved for the user's command that stores data before any fault.
             PRELOAD_MAX + 1
         } else {
             // Small values are the easiest to read in a finding.

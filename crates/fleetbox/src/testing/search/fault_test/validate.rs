@@ -1,7 +1,8 @@
 //! Rejects the settings of a fault test that cannot work, so that the user gets an error before any lengthy run.
 //!
 //! [`FaultTest::validate`] needs no VMs. [`FaultTest::member_vms`] checks the rest once the cluster exists. The
-//! settings for scenarios, damage and load are checked in the files that use them.
+//! settings for *scenarios* (built-in fault plans), *damage* (corrupting a member's files) and the clients' load are
+//! checked in the files that use them.
 
 use super::{FaultScenario, FaultTest};
 use crate::api::cluster::{Cluster, FaultPlan, MemberRole};
@@ -24,6 +25,7 @@ impl FaultTest {
             }
         }
 
+        // `clients` is the number of writers on each member.
         if !(1..=CLIENTS_MAX).contains(&self.clients) {
             return Err(Error::refused(
                 format!("cannot run {} writers on each member", self.clients),
@@ -44,6 +46,8 @@ impl FaultTest {
             ));
         }
 
+        // The clients either add numbers to a *set*, or overwrite the single value of a *register*. These options only
+        // relax the set's checker. A register's history must always be linearizable, so they would have no effect.
         let relaxes_set_rules =
             self.rules.allows_stale || self.rules.allows_duplicates || self.rules.allows_divergence;
         if self.has_register() && relaxes_set_rules {
@@ -70,6 +74,7 @@ impl FaultTest {
         self.validate_scenarios(usize::MAX)?;
         self.validate_damage()?;
         self.validate_load()?;
+        // Compile the `allow_health` patterns now, only to reject an invalid regular expression.
         AllowedHealth::new(&self.settings.allowed)?;
         Ok(())
     }
@@ -84,6 +89,9 @@ impl FaultTest {
             vms.retain(|vm| chosen.iter().any(|member| member.name() == vm.name()));
         }
 
+        // Naming files to damage adds the damage scenarios, unless the user's own plan replaces all scenarios. They
+        // damage a minority of the members and need an intact majority, which takes three members. That minimum comes
+        // from the table of scenarios, where both damage scenarios have the same one.
         if !self.damage.is_empty() && self.settings.plan.is_none() {
             let needed = FaultScenario::DamageLeader.row().members_min;
             require_members("damage to a minority", needed, vms.len())?;

@@ -96,7 +96,7 @@ impl Witness {
         let wants_echo = self.has_link_fault();
         let asked = self.history.elapsed();
         let answer = agent.call::<Observation>(MemberRequest::Observe { beacon, wants_echo }).await;
-        // An error can be ignored: `Servers` reports a lost agent, and a fault without samples cannot pass.
+        // An error can be ignored: `Servers` reports a lost agent, and a run cannot pass if a fault lacks samples.
         let Ok(mut seen) = answer else { return };
 
         // Collecting into new vectors also frees the memory of an oversized list.
@@ -119,7 +119,8 @@ impl Witness {
     async fn wait_for(&self, condition: impl Fn(&PhaseEvidence) -> bool) {
         let hurry_samples = async {
             loop {
-                // The rule for a lossy link relies on the usual interval between beacons.
+                // The rule for a lossy link only gives the last few beacons time for their echoes, so at a higher rate
+                // it would count beacons in flight as lost.
                 if !self.has_link_fault() {
                     self.sample_now.notify_waiters();
                 }
@@ -170,7 +171,8 @@ impl Witness {
         self.evidence.send_modify(|evidence| evidence.faults.push(fault));
     }
 
-    /// Records that the guest has read back the damage to one of its files, which is the evidence for that fault.
+    /// Records that the guest has read back the *damage*, a deliberate corruption of one of its files, which is the
+    /// evidence for that fault.
     pub(super) fn saw_damage(&self, label: &str) {
         self.evidence.send_modify(|evidence| evidence.damaged.push(label.to_owned()));
     }

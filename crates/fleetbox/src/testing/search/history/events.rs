@@ -13,7 +13,8 @@ use crate::api::cluster::evidence::FaultEffect;
 pub(in crate::testing::search) enum RunEvent {
     /// The cluster works, so the run may begin to inject faults.
     Settled,
-    /// Forking has changed the cluster before any fault, for example its leader. The text says how.
+    /// Restoring the cluster from its snapshot has changed it before any fault, for example its leader. The text says
+    /// how.
     Disturbed(String),
     /// The run timed out while it waited for the cluster to reach a state. `why` is the message for the user.
     Stalled {
@@ -42,7 +43,7 @@ pub(in crate::testing::search) enum RunEvent {
         /// The condition has no `--at-most` limit, so the run cannot pass without the writes.
         is_required: bool,
     },
-    /// The test has damaged a file in a guest.
+    /// The test has corrupted a file in a guest on purpose.
     Damaged {
         path: String,
         description: String,
@@ -54,6 +55,7 @@ pub(in crate::testing::search) enum RunEvent {
     /// Something that this run could not check, for the report's `not tested` lines.
     NotTested(String),
 
+    /// A problem with this member's server, agent or client, which ends the run.
     Trouble {
         member: String,
         trouble: ServerTrouble,

@@ -22,7 +22,8 @@ impl History {
             lines[event.index] = entry.to_string();
         };
 
-        // Only a fault test sets `member`, and only its register uses the function `write`.
+        // Only a fault test sets `member`, and it only uses the function `write` for a *register*, a single value that
+        // each write replaces.
         let register_writes = log.operations.iter().filter(|operation| {
             operation.is_ok() && operation.member.is_some() && operation.function == WRITE
         });

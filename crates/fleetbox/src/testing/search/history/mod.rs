@@ -68,7 +68,7 @@ pub(super) struct HistoryLog {
     pub events: Vec<RunEvent>,
     /// The number of [`EventTime`] indexes used so far: one for each start and each end of an operation or a fault.
     pub indexes: usize,
-    /// The number of operations that began before the last fault was healed. `None` until then.
+    /// A count, not a time: how many operations began before the last fault was healed. `None` until then.
     healed_after: Option<usize>,
     /// Maps each client without an operation in flight to the process number for its next operation.
     idle: BTreeMap<u32, usize>,
@@ -117,6 +117,7 @@ words! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
     #[cfg_attr(test, derive(serde::Deserialize))]
     pub(super) enum OperationOutcome {
+        // The word after `=` is Jepsen's name. `Display` prints the word after `=>`, if there is one.
         Ok = "ok",
         Failed = "fail" => "failed",
         Unknown = "info" => "unknown",
@@ -161,7 +162,8 @@ impl History {
         self.began.elapsed()
     }
 
-    /// Returns an independent copy for a fork of the cluster. No fault may have been injected yet.
+    /// Returns an independent copy for a *fork*, a cluster restored from a snapshot of this run's cluster. No fault may
+    /// have been injected yet.
     ///
     /// The fork contains the saved cluster's data, so the checkers need the operations that wrote it.
     pub(super) fn fork(&self) -> Self {
@@ -172,8 +174,9 @@ impl History {
         let forked_at = completions.map(|completed| completed.time).max().unwrap_or_default();
         let began = self.began + self.elapsed().saturating_sub(forked_at);
 
-        // The saved run was judged at its last `Settled` or `End`. A later event, such as a server's exit, has not
-        // been judged yet, so the fork inherits it.
+        // The saved run's events were checked for problems up to its last `Settled` (the cluster is ready for faults)
+        // or `End` (the log is complete). A later event, such as a server's exit, has not been checked yet, so the fork
+        // inherits it.
         let last_judged = saved
             .events
             .iter()

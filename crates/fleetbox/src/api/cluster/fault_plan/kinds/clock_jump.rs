@@ -2,6 +2,9 @@
 //!
 //! A jump does not affect the monotonic clock, so the offset between the guest's two clocks must change by the size of
 //! the jump.
+//!
+//! The check uses *samples*, the readings of both clocks that a fault test keeps taking in each guest during a *phase*,
+//! a group of overlapping faults.
 
 use super::evidence::{FaultEffect, FaultView, GuestSample};
 use crate::api::cluster::PlanKind;
@@ -61,6 +64,7 @@ impl FaultView<'_> {
         // The first sample is from before the phase's faults.
         let Some(baseline) = self.samples(vm).next() else { return FaultEffect::Unknown };
 
+        // A reading counts if it is closer to the jump than to no jump, with an allowance for drift.
         let mut tolerance_s = by_s.abs() / 2.0 + CLOCK_NOISE_S;
         for other in self.other_faults(vm) {
             match other.step.fault.kind() {

@@ -85,7 +85,7 @@ pub(crate) struct ObservedFault {
 pub(crate) struct PhaseEvidence {
     pub vms: Vec<ObservedVm>,
     pub faults: Vec<ObservedFault>,
-    /// The labels of the members that have confirmed file damage by reading it back.
+    /// The labels of the members that have confirmed the deliberate corruption of a file by reading it back.
     pub damaged: Vec<String>,
     /// False on the fake backend, whose guests have no network, boot or clocks of their own.
     pub are_guests_real: bool,

@@ -39,6 +39,7 @@ use crate::control::client::OutageHold;
 pub(super) enum ActivePlanFault {
     /// Network or disk faults. Empty if the step leaves nothing for this module to heal.
     Guarded(Vec<FaultGuard>),
+    /// A connection to the cluster's background process, which keeps the VM paused for as long as it is open.
     Paused(OutageHold),
     Off(MembersOff),
     Clock(ShiftedClock),

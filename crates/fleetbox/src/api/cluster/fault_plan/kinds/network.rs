@@ -1,9 +1,11 @@
-//! Injects cuts, partitions, isolations and link impairments, and checks that they affected the traffic.
+//! Injects cuts, partitions, isolations and link impairments, and checks that they affected the traffic. A *cut* blocks
+//! the traffic from one VM to another.
 //!
-//! The servers' own traffic cannot show that, because an idle link looks like a cut one. The checks use *beacons*
-//! instead: numbered UDP packets that the agent in each VM sends to all its peers whenever it takes a sample. A cut
-//! worked if none of its beacons arrived, although the receiver was listening and hears that sender at other times. In a
-//! phase with a link fault, the peers also send each beacon back as an *echo*, which reveals latency and loss.
+//! The servers' own traffic cannot show whether a fault worked, because an idle link looks like a cut one. The checks
+//! use *beacons* instead: numbered UDP packets that the agent in each VM sends to all its peers whenever the test asks
+//! it for a *sample* of what it observes. A cut worked if none of its beacons arrived, although the receiver was
+//! listening and hears that sender at other times. In a *phase* (a group of overlapping faults) with a link fault, the
+//! peers also send each beacon back as an *echo*, which reveals latency and loss.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -193,7 +195,7 @@ impl FaultView<'_> {
         self.samples_during(vm).map(|sample| sample.beacon).collect()
     }
 
-    /// Whether the phase contains a link fault besides this one, on any VM.
+    /// Whether the phase contains a link fault besides this one, on any VM. If so, this fault is never declared absent.
     fn has_other_link_fault(&self) -> bool {
         let faults = self.evidence.faults.iter();
         faults.filter(|fault| fault.step.fault.kind() == PlanKind::Link).count() > 1

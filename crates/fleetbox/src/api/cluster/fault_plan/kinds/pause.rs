@@ -1,5 +1,8 @@
 //! Pauses a VM, and checks that the pause worked: the guest must not answer during the fault. If pauses are known to
 //! stop the guest's clocks and it has not rebooted, its monotonic clock must also have stopped.
+//!
+//! A fault test keeps asking each guest for a *sample* of its clocks and boot ID. The guest took it at some point
+//! between the host times `asked` and `answered`.
 
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ const FLUSH_DELAYS_BEFORE_ACK: [Duration; 2] =
     [Duration::from_millis(250), Duration::from_millis(40)];
 const TIME_FOR_EACH_DELAY: Duration = Duration::from_secs(10);
 
-/// Members whose power is cut. The holder boots them when this is dropped.
+/// Members whose power is cut. The *holder*, the process that runs the cluster's VMs, boots them when this is dropped.
 pub(crate) struct MembersOff {
     vms: Vec<Name>,
     outage: OutageHold,
@@ -46,8 +46,8 @@ pub(super) async fn cut(
     for clock in clocks {
         clock.note_power_cut();
     }
-    // Either request returns a hold that keeps the members off. The second also supports several members and torn
-    // writes.
+    // Either request returns a hold that keeps the members off. The second also supports several members and *torn*
+    // writes, where some unflushed blocks survive. Its `true` makes the members boot when the hold ends.
     let outage = if fault.kind() == PlanKind::PowerCut {
         cluster.client().outage(&vms[0], Outage::Off).await?
     } else {
@@ -61,7 +61,7 @@ impl MembersOff {
     pub(super) async fn boot(self, cluster: &Cluster) -> Result<()> {
         let restarts = join_all(self.vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
         // End the outage even if a restart failed, because the holder then boots that member. A member that was
-        // detached before the cut also becomes detached again.
+        // *detached* (running without any handle) before the cut also becomes detached again.
         let outage_ended = self.outage.end().await;
         for result in restarts {
             result?;
@@ -93,6 +93,7 @@ pub(crate) async fn wait_for_trigger(
     match (fault, servers) {
         (PlannedFault::CutAtFlush { vms, nth, from_kib, .. }, _) => {
             let cut = cluster.cut_at_flush(vms, *nth).count_from_kib(*from_kib);
+            // The workload runs elsewhere, so there is no work to do while waiting for the flush.
             held.stall = Some(cut.stall(async { Ok(()) }).await?);
         }
         (PlannedFault::CutAfterAck { vms, .. }, Some(servers)) => {

@@ -1,7 +1,8 @@
 //! Decides what a fault test must do to the server under test when a fault begins or ends, and checks that a `kill` or
 //! `pause-process` fault worked.
 //!
-//! The fault test's agent in each VM carries out the actions. Its samples also report whether the server is running.
+//! The fault test's agent in each VM carries out the actions. The test also keeps asking it for *samples*, which report
+//! whether the server is running.
 
 use super::evidence::{FaultEffect, FaultView};
 use crate::api::cluster::PlanKind;

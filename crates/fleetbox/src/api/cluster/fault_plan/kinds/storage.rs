@@ -1,7 +1,8 @@
-//! Injects slow flushes and file damage, and checks that they worked.
+//! Injects slow disk flushes and *damage*, the deliberate corruption of a file, and checks that they worked.
 //!
-//! A slow flush shows in the guest's `/proc/diskstats`, which counts completed flushes and their total time. Damage is
-//! confirmed by the guest program that applies it, which reads the file back.
+//! A slow flush shows in the guest's `/proc/diskstats`, which counts completed flushes and their total time. A fault
+//! test keeps reading those totals in *samples*. Damage is confirmed by the guest program that applies it, which reads
+//! the file back.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::base::error::Result;
 /// have begun before the fault, and so may not be delayed.
 const FLUSHES_FOR_MEAN_MIN: u64 = 3;
 
-/// Delays the flushes of all the VM's durable disks.
+/// Delays the flushes of all the VM's *durable* disks, which are the disks whose write cache fleetbox simulates.
 pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard>> {
     let disks = vm.durable_disks(None).await?;
     try_join_all(disks.iter().map(|disk| vm.disk(disk).flush_delay(by).apply())).await
@@ -26,7 +27,7 @@ pub(super) async fn slow_flushes(vm: &Vm, by: Duration) -> Result<Vec<FaultGuard
 /// Prepares a member's first damage step before the plan starts. Returns `None` for any other step.
 ///
 /// Preparation is slow in a busy guest. If it began at the step's start time, the files might have stopped changing by
-/// the time it finished, and `old-block` damage would find no older content.
+/// the time it finished, and `old-block` damage, which puts a block's earlier contents back, would find none.
 pub(crate) async fn prepare_ahead(
     cluster: &Cluster,
     plan: &FaultPlan,

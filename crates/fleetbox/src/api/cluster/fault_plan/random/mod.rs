@@ -223,7 +223,8 @@ impl PlanGenerator<'_> {
 
     /// Draws the members and arguments for one kind of fault. Returns `None` if too few members are free.
     fn draw_of_kind(&mut self, kind: PlanKind, at_ms: u64) -> Option<PlannedFault> {
-        // These are the rules of `check_overlaps`: VM-level faults exclude each other, and the rest only need power.
+        // These are the rules of `check_overlaps`: VM-level faults, such as power cuts, pauses and clock jumps, exclude
+        // each other on one member. Any other fault only needs its members to be on.
         let blocked_until = if kind.is_vm_level() { &self.busy_until } else { &self.off_until };
         let is_free = |vm: &&String| blocked_until.get(*vm).is_none_or(|until| *until <= at_ms);
         let mut free: Vec<String> = self.members.iter().filter(is_free).cloned().collect();
@@ -246,6 +247,7 @@ impl PlanGenerator<'_> {
             }
             PlanKind::Isolate => PlannedFault::Isolate { vm: self.rng.take(&mut free) },
             PlanKind::Link => self.draw_link(free),
+            // `check` has rejected these kinds, which need knowledge of the program under test.
             PlanKind::Damage | PlanKind::CutAtFlush | PlanKind::CutAfterAck | PlanKind::Run => {
                 return None;
             }

@@ -145,7 +145,8 @@ impl FromStr for FaultPlan {
 }
 
 impl FaultPlan {
-    /// Begins the comment line that holds a finding's measurements. Earlier releases skip it like any other comment.
+    /// Begins the comment line in which a fault test stores its measurements of the system with a failing plan. Earlier
+    /// releases skip it like any other comment.
     pub(crate) const MEASUREMENTS_PREFIX: &str = "# measured: ";
 
     /// Reads a plan from a file of at most 4 MiB.

@@ -1,4 +1,5 @@
-//! Checks that the history of a register with reads, writes and compare-and-set is linearizable.
+//! Checks that the history of a register with reads, writes and compare-and-set is linearizable. A *register* holds a
+//! single value, which each write replaces.
 //!
 //! A history is *linearizable* if its operations can be put in one sequence such that:
 //!
@@ -85,7 +86,9 @@ fn collect_calls(operations: &[OperationRecord]) -> Result<Vec<RegisterCall>, Ru
             Some(ReadResult::Json(text)) if text.is_string() => {
                 return Err(RunFailure::never_written(text, index));
             }
+            // A read of an empty register is recorded as `null`.
             Some(ReadResult::Json(value)) => call.requires = Some(value.as_u64().unwrap_or(EMPTY)),
+            // The argument of a compare-and-set is `[expected, new]`.
             _ if operation.function == CAS => {
                 call.requires = operation.argument[0].as_u64();
                 call.stores = operation.argument[1].as_u64();

@@ -80,8 +80,9 @@ pub(in crate::testing::search) fn classify_round(
     let Err(failure) = check(log, &[round], rules) else { return SetState::Correct };
     match failure.kind {
         Anomaly::Diverged => SetState::Unsettled,
-        // If stale reads are forbidden, the run has failed either way. But if the members differ, waiting shows
-        // whether the values are lost for good or one member's read was only stale.
+        // If stale reads are allowed, the missing values may still arrive. Otherwise the run has failed either way, but
+        // if the members differ, waiting shows whether the values are lost for good or one member's read was only
+        // stale.
         Anomaly::Lost if rules.allows_stale || reads_differ(round_operations) => {
             SetState::CatchingUp
         }

@@ -1,5 +1,7 @@
 //! Fuzzes the parsing of a long-lived client's reply together with the checkers, so that no malformed reply can pass a
 //! test, cause a panic, or put unsafe text into a report.
+//!
+//! A *long-lived client* is a program of the user's that answers each request with a line such as `ID ok VALUE...`.
 
 use std::time::{Duration, Instant};
 

@@ -2,7 +2,11 @@
 //!
 //! The loops are futures on the host, and only run within [`Clients::with_load`]. They decide when the next operation
 //! starts. That depends on the test's interval, on the limits in `pace`, on whether the last operation failed, and on
-//! any hold with which the run has stopped the client.
+//! any *hold*, with which the run stops a client for a while.
+//!
+//! The clients test either a *set*, to which each write adds a new number, or a *register*, whose single value each
+//! write replaces. A client either runs a shell command for each operation, or is *long-lived*: a program that keeps
+//! running and can take a batch of requests.
 
 use std::time::Duration;
 
@@ -27,6 +31,8 @@ impl Clients<'_> {
     /// Keeps all writers and readers busy for as long as `work` runs. Any operation that is then in flight is
     /// cancelled, and recorded with an unknown outcome.
     pub(crate) async fn with_load<T>(&self, work: impl Future<Output = T>) -> T {
+        // On each member, client 0 is the *probe*, which runs single commands on request. The writers come next, then
+        // as many readers, and then the client that polls for the leader.
         let numbers = PROBE + 1..=2 * self.test.clients;
         let clients = (0..self.servers.members.len())
             .flat_map(|member| numbers.clone().map(move |number| ClientId { member, number }));

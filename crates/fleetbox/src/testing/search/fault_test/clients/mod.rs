@@ -10,6 +10,9 @@
 //! `loops` decides when each writer and reader starts an operation, at the speed that `pace` allows. `operations`
 //! carries it out and records it in the history and in `progress`, which the run watches. `wake` times the first read
 //! after a pause. This file contains what a run calls directly.
+//!
+//! The clients test either a *set*, to which each write adds a new number, or a *register*, whose single value each
+//! write replaces.
 
 #[cfg(feature = "unstable-fuzz")]
 pub(super) mod fuzz;
@@ -38,7 +41,8 @@ use crate::testing::search::check::{CAS, READ};
 use crate::testing::search::history::{History, ReadResult};
 use crate::testing::search::servers::{ServerMember, Servers};
 
-/// The operation timeout until the baseline has measured one, and while a run's servers are still starting.
+/// The operation timeout until the first run, without faults, has measured one, and while a run's servers are still
+/// starting.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failed operation, which leaves the processor to the servers that are recovering.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -136,8 +140,9 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Records that a server is starting, so that a register is read before it is written again. This applies to all
-    /// members, since any of them may forward its writes to that server.
+    /// Records that a server is starting, so that a register is read before it is written again. A write would hide a
+    /// value that the restart has lost. This applies to all members, since any of them may forward its writes to that
+    /// server.
     pub(super) fn note_server_start(&self) {
         self.progress.send_modify(|progress| {
             for member in &mut progress.members {
@@ -198,8 +203,8 @@ impl<'a> Clients<'a> {
         lines
     }
 
-    /// Runs a step or the preload command in a new shell, without recording it in the history. Returns its output, or a
-    /// description of its failure.
+    /// Runs one of the user's other commands, such as a compaction step or the preload of data, in a new shell, without
+    /// recording it in the history. Returns its output, or a description of its failure.
     pub(super) async fn run_command(
         &self,
         member: &ServerMember,

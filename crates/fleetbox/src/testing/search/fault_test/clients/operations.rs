@@ -9,6 +9,10 @@
 //!
 //! The invocation is recorded before the request is sent, and the completion after the answer has arrived. The recorded
 //! interval therefore always contains the real one, which the checkers rely on.
+//!
+//! The clients test either a *set*, to which each write adds a new number, or a *register*, whose single value each
+//! write replaces. A *long-lived client* is a program of the user's that answers one request line after another. The
+//! *probe* is a member's client for single commands, outside the continuous writes and reads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -229,6 +233,7 @@ impl Clients<'_> {
 
     /// Completes the request's operation in the history, and remembers what it has shown about the set or register.
     fn record_outcome(&self, request: ClientRequest, output: &ClientOutput, began: Instant) {
+        // Without an exit code there was no reply. If that happens without any fault, the test blames the client.
         if let Err(ClientError { code: None, text, .. }) = output
             && self.uses_long_lived_client(&request)
         {

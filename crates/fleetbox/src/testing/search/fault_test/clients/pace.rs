@@ -1,8 +1,8 @@
 //! Computes how fast the clients may work, so that a run's history stays within its size limits however long it lasts.
 //!
-//! A fast client could reach a million operations in minutes. And since each read returns the whole set, the recorded
-//! reads would grow with the square of the time. The clients therefore start at full speed, and halve their speed each
-//! time they have used up another fraction of a limit. Nothing here does I/O.
+//! A fast client could reach a million operations in minutes. And since each write adds a number to a *set* and each
+//! read returns all of it, the recorded reads would grow with the square of the time. The clients therefore start at
+//! full speed, and halve their speed each time they have used up another fraction of a limit. Nothing here does I/O.
 
 use std::time::Duration;
 
@@ -48,7 +48,8 @@ pub(super) fn operation_pause(count: usize, operations_so_far: usize) -> Duratio
 /// Tracks how large a run's set is, and how long it takes to read.
 #[derive(Clone, Copy, Default)]
 pub(in crate::testing::search::fault_test) struct SetGrowth {
-    /// The number of writes that may have added a value, not counting the preload.
+    /// The number of writes that may have added a value, not counting those that fill the cluster before any fault (the
+    /// *preload*).
     added: usize,
     /// The total number of values that all reads have returned.
     values_read: usize,

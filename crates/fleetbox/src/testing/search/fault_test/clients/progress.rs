@@ -34,7 +34,8 @@ pub(in crate::testing::search::fault_test) struct ClientProgress {
     pub has_cas_succeeded: bool,
     /// When the latest successful read on any member began.
     pub(super) last_read_began: Option<Instant>,
-    /// How many writers and readers are waiting for an answer. Probes are not counted.
+    /// How many writers and readers are waiting for an answer. The single commands that the run requests are not
+    /// counted.
     pub writes_in_flight: usize,
     pub(super) reads_in_flight: usize,
     pub members: Vec<MemberProgress>,
@@ -46,7 +47,8 @@ pub(in crate::testing::search::fault_test) struct MemberProgress {
     pub(super) last_write_began: Option<Instant>,
     /// Whether a read has ever succeeded on this member.
     pub has_read: bool,
-    /// When this member's server last went down, or any member's server was last started.
+    /// When this member's server last went down, or any member's server was last started. In a test of a single value
+    /// (a *register*), the writers then wait for a read, because a write would hide a lost value.
     pub interrupted_at: Option<Instant>,
     /// How many [`ClientHold`]s apply to this member's writers, and to its readers.
     pub(super) writer_holds: usize,
@@ -92,7 +94,8 @@ impl MemberProgress {
     }
 }
 
-/// Which of a member's clients a [`ClientHold`] stops. A probe is never held.
+/// Which of a member's clients a [`ClientHold`] stops. The member's *probe*, its client for single commands on request,
+/// is never held.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::testing::search::fault_test) enum HeldClients {
     Writers,

@@ -46,8 +46,9 @@ pub(crate) async fn await_first_read(
         drop(timeout_at(deadline, agent.call::<f64>(MemberRequest::ReadClock)).await);
     }
 
-    // A correct server may let the read hang while it waits for a quorum. So the other clients only stay stopped until
-    // the read has probably reached the server.
+    // The read occupies the member's *probe*, its client for single commands, so an idle probe means that the read has
+    // ended. A correct server may let the read hang while it waits for a quorum. So the other clients only stay stopped
+    // until the read has probably reached the server.
     let probable_arrival = Instant::now() + clients.progress.borrow().set.read_time;
     drop(
         timeout_at(deadline.min(probable_arrival), clients.wait_for_idle_probe(woken_member)).await,

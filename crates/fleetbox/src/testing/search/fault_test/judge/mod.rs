@@ -1,6 +1,7 @@
 //! Decides from a run's history whether the run has passed, failed or is inconclusive. Nothing here does I/O.
 //!
-//! The judge collects two kinds of problem from the logged events and from the checker for the set or register:
+//! This code, the *judge*, collects two kinds of problem from the logged events and from the checker for the data,
+//! which is either a *set* of numbers or a *register* with a single value:
 //!
 //! - A *failure* is a bug in the system under test. It counts wherever in the run it happened.
 //! - An *inconclusive reason* means that the test did not work as intended, for example because a fault had no effect.
@@ -87,7 +88,7 @@ struct RunJudge<'a> {
     missed_faults: Vec<String>,
     /// Lines to append to a failure's message, such as which file had been damaged.
     context_lines: Vec<&'a str>,
-    /// The operation indexes of each round of final reads.
+    /// The operation indexes of each round of *final reads*, which are made on all members after the recovery.
     final_reads: Vec<Range<usize>>,
     /// Set if the user's start command or long-lived client does not work.
     command_error: Option<Error>,
@@ -290,10 +291,12 @@ impl<'a> RunJudge<'a> {
     }
 
     fn add_trouble(&mut self, trouble: &ServerTrouble) {
+        // Only a *fork*, a copy of a running cluster restored from a snapshot, inherits operations. A run has *settled*
+        // once its faults may begin.
         let is_fork_before_faults = self.log.inherited > 0 && !self.log.has_settled();
         match trouble {
             // Some correct servers exit if their clock jumps or their VM's identity changes, which forking can cause.
-            // `site.rs` then tries again. A fatal signal has no such excuse.
+            // The run is then discarded and repeated (`site.rs`). A fatal signal has no such excuse.
             ServerTrouble::Exited(message) if is_fork_before_faults => {
                 self.result.has_exited_in_fork = true;
                 let hint = "use --fresh-servers";

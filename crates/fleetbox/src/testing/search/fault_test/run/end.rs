@@ -2,6 +2,8 @@
 //!
 //! This happens even if the run has stopped early, because a crashed kernel or server is often the reason for the stop.
 //! The user's own check only runs if everything else has passed.
+//!
+//! The verdict comes from the *judge*, a pure function of the history.
 
 use super::TestRun;
 use crate::api::health::check::AllowedHealth;
@@ -28,7 +30,8 @@ impl TestRun<'_> {
         log::debug!("judging the run");
         self.complete_history(outcome.is_ok()).await?;
 
-        // A failure takes precedence over an error from the stages, so that no finding is lost.
+        // A failure of the system under test takes precedence over an error from the stages, so that no bug goes
+        // unreported.
         let needs_evidence = check.is_some();
         let mut result = self.judge(needs_evidence).await?;
         if result.failure.is_none() {
@@ -62,6 +65,7 @@ impl TestRun<'_> {
     async fn complete_history(&self, ended_without_error: bool) -> Result<()> {
         let servers = &self.clients.servers;
         let allowed = AllowedHealth::new(&self.test.settings.allowed)?;
+        // A member whose files the test has corrupted is allowed to crash.
         let health = guest_health(self.fork, &allowed, &self.damaged_members()).await?;
 
         // A missing program only counts as a crash if the run has got past its recovery. In a run that was cut short, a

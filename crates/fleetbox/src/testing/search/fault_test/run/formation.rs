@@ -3,6 +3,9 @@
 //! A cluster has *formed* once it has acknowledged a few writes, answers reads, and has exactly one leader if the test
 //! can identify leaders. It has *settled* once faults may begin. That can be later, because some systems acknowledge
 //! writes long before they could survive a fault.
+//!
+//! The *load* is the clients' continuous stream of writes and reads. The *baseline* is the test's first run, which has
+//! measured the system without faults.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,8 +29,8 @@ fn formation_stalled(message: String) -> RunStop {
 }
 
 impl TestRun<'_> {
-    /// Does what comes before the run's own load: waits for the user's ready command, and preloads the data if
-    /// necessary.
+    /// Does what comes before the run's own load: waits for the user's ready command, and writes the initial data (the
+    /// *preload*) if necessary.
     pub(crate) async fn prepare(&self) -> Result<(), RunStop> {
         self.await_ready().await?;
         if self.needs_preload() {
@@ -52,7 +55,8 @@ impl TestRun<'_> {
         };
         let outcome = self.run_until_stopped(stages).await;
 
-        // A timeout, a server's exit or a wrong read only shows in the history, so the judge has to look at it.
+        // A timeout, a server's exit or a wrong read only shows in the history, so ask for the verdict on the history
+        // so far. `false` means that it need not contain any faults or final reads yet.
         if outcome.is_ok() && self.judge(false).await?.has_passed() {
             return Ok(None);
         }
@@ -62,6 +66,8 @@ impl TestRun<'_> {
     /// Waits until faults may begin, and logs that. The load must be running.
     pub(crate) async fn settle(&self) -> Result<(), RunStop> {
         self.await_formation().await?;
+        // A cluster that was restored from a snapshot had settled before it was saved. It only has to show that the
+        // restore has not changed its leader or ended a server.
         if let Some(saved) = self.saved {
             self.require_undisturbed(saved).await?;
         } else if self.test.ready.is_none() {
@@ -142,6 +148,8 @@ impl TestRun<'_> {
     /// Returns the history's index of the first of these reads, or a message if the deadline passes.
     pub(super) async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
         let members = &self.clients.servers.members;
+        // A member whose files the test has corrupted may refuse to start. If that excuses an outage of the whole
+        // cluster (`may_stay_down`), no particular member has to answer.
         let must_answer = |member: &usize| {
             self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
         };

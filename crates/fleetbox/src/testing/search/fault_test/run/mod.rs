@@ -1,17 +1,21 @@
-//! One run of a fault test: it injects one plan into its own fork of the cluster, and logs what happens.
+//! One run of a fault test: it injects one plan into its own *fork*, a copy of the cluster restored from a snapshot,
+//! and logs what happens.
 //!
-//! A run only appends to its history, and leaves the verdict to `judge`. It passes through these stages:
+//! A run only appends to its history, and leaves the verdict to `judge`, a pure function of that history. The run
+//! passes through these stages, whose files are named in backticks:
 //!
 //! 1. It reconnects to the servers of a `saved` cluster. Or it starts its own servers, and adds the `preload` data.
 //! 2. `formation` waits until the cluster accepts writes and reads, and has a leader.
 //! 3. Each `phase`, a group of overlapping faults, is injected and healed while the clients work. A phase may include
-//!    the user's `steps`. A register also gets `quiet` rounds, in which only one client writes.
+//!    the user's `steps`, commands such as a compaction. A *register*, a single value that each write replaces, also
+//!    gets `quiet` rounds, in which only one client writes.
 //! 4. `recovery` waits until the cluster works again, and `proof` checks that each affected member has rejoined it.
 //! 5. The load stops, and `recovery` makes the *final reads* on all members, which show whether any data was lost.
 //! 6. `restart` restarts the members that were killed, and repeats those reads to check what is on their disks.
 //! 7. `end` adds the guests' health to the history, and calls the judge.
 //!
-//! Within a run, a member is identified by its index in [`TestRun::vms`].
+//! The *load* is the clients' continuous stream of writes and reads. The *witness* checks that the guests notice each
+//! fault. Within a run, a member is identified by its index in [`TestRun::vms`].
 
 mod end;
 mod formation;
@@ -170,7 +174,8 @@ impl<'a> TestRun<'a> {
 
     /// Runs all stages after the servers' start, and returns the verdict.
     ///
-    /// A run with an empty plan serves as a control: it shows whether even a healthy cluster fails the rejoin proof.
+    /// A run with an empty plan serves as a control: it shows whether even a healthy cluster fails the *rejoin proof*,
+    /// which isolates members until a write needs all of the remaining ones.
     pub(super) async fn run_plan(&self, check: SearchCallback<'_>) -> Result<RunResult> {
         let stages = async {
             log::debug!("waiting until the cluster works");
@@ -191,7 +196,8 @@ impl<'a> TestRun<'a> {
         // reads.
         let writers_result = self.require_all_writers(healed_at).await;
         let cas_result = self.require_cas().await;
-        // Finding the leader may write a value, and Jepsen's checkers expect the final reads to come last.
+        // Finding the leader may write a value, and Jepsen's checkers expect the final reads to come last. No leader is
+        // required if the test has corrupted enough files to excuse an outage.
         let leader_result = if self.may_stay_down() { Ok(None) } else { self.find_leader().await };
 
         let is_data_correct = self.run_final_reads().await?;

@@ -4,6 +4,9 @@
 //! through the [`PlanServers`] trait. Those hooks control the servers, record each fault, and *prolong* it: a fault's
 //! planned duration is only a minimum. It stays active until it has been tested, for example until the majority has
 //! accepted a write and the guests have noticed the fault.
+//!
+//! The *witness* samples the guests to confirm each fault's effect. The *recovery limit* is how long a failover or a
+//! recovery may take. To *damage* a member is to corrupt one of its server's files.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -65,6 +68,8 @@ struct BegunFault {
 impl TestRun<'_> {
     /// Waits for the phase's start, injects its faults, and returns when they have all been healed.
     pub(super) async fn run_phase(&self, mut phase: PlanPhase) -> Result<(), RunStop> {
+        // Some damage puts a file's earlier contents back, so the server must get the gap to change its files after the
+        // damage has been prepared.
         phase.include_gap_before_damage();
         let follows_faults = !unpoisoned(&self.state).faults.is_empty();
         let has_only_kills = phase.steps.iter().all(|step| step.fault.kind() == PlanKind::Kill);
@@ -85,7 +90,8 @@ impl TestRun<'_> {
             self.find_leader().await?;
         }
 
-        // A kill may be timed to hit a recovery, so it must not wait for a sample. Its evidence needs none from before.
+        // The witness compares most faults with a sample of the guests from before them. A kill needs no such sample,
+        // and must not wait for one, because it may be timed to hit a recovery.
         let needs_fault_free_sample = !has_only_kills;
         self.witness.begin_phase(needs_fault_free_sample).await;
 
@@ -99,6 +105,7 @@ impl TestRun<'_> {
                 && leaves_healthy_majority(&plan, &self.labels());
             let hooks = PhaseRun { run: self, needs_progress, state: Mutex::default() };
 
+            // Pin ARP entries, whose expiry would make a one-way cut block both directions.
             self.fork.prepare_cuts(&plan).await?;
             let on_event = |event: &PlanEvent| hooks.on_event(event);
             let report = self.fork.run_plan_for(&plan, &on_event, Some(&hooks)).await?;
@@ -113,6 +120,7 @@ impl TestRun<'_> {
         }
 
         self.witness.log_effects().await;
+        // Starting a container can be slow, and must not count toward the server's recovery time.
         self.await_containers().await;
         self.repeat_failed_steps(failed_steps, has_real_fault).await?;
         if has_user_step {
@@ -209,18 +217,22 @@ impl PhaseRun<'_> {
         let fault = unpoisoned(&self.state).begun.iter().find(|begun| begun.step == *step).cloned();
         let fault = fault.expect("a fault begins before it ends");
 
-        // First wait for everything that must happen during the fault.
+        // First wait for everything that must happen during the fault. That includes the end of the overlapping faults
+        // that the plan ends earlier.
         self.await_majority_write(step.length).await;
         self.await_end_condition(&fault).await;
         run.witness.outlast_earlier_faults(step).await;
         run.witness.await_evidence(step).await;
 
-        // Then make the operations that are most likely to reveal a bug.
+        // Then make the operations that are most likely to reveal a bug. A *quiet round* only applies to a test of a
+        // single value (a register): each member writes and reads it back while no other client writes.
         run.quiet_round(Some(&step.fault)).await;
         self.read_large_set(step).await;
         self.queue_read_for_resume(step).await;
 
         self.log_unmet_condition(&fault);
+        // With `--then slow`, the clients slow down from here. At full speed, they could make the returning member
+        // compact its data, which would hide any writes that it failed to store.
         if let Some(EndCondition::Writes { slows_clients: true, .. }) = step.until {
             run.clients.progress.send_modify(|progress| progress.is_slowed = true);
         }

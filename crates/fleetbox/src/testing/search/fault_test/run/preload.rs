@@ -19,7 +19,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_hours(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 impl TestRun<'_> {
-    /// Whether this run has to preload its cluster. A fork of the saved cluster already contains the data.
+    /// Whether this run has to preload its cluster. A cluster restored from the test's snapshot (`saved`) already
+    /// contains the data.
     pub(crate) fn needs_preload(&self) -> bool {
         self.saved.is_none()
             && (self.test.load.preload > 0 || self.test.load.preload_command.is_some())
@@ -84,8 +85,8 @@ impl TestRun<'_> {
             clients.run_command(member, "preload", COMMAND_TIMEOUT).await.map_err(command_error)?;
 
         // There are two sources for the command's values: the lines that it has printed, and what reads show now. Only
-        // the printed lines can reveal a value that was lost while the command ran. A register keeps just its last
-        // value, so the lines are ignored there.
+        // the printed lines can reveal a value that was lost while the command ran. A test of a single value (a
+        // *register*) keeps just the last one, so the lines are ignored there.
         let first_client_value = self.test.first_value();
         let printed = if self.test.has_register() {
             BTreeSet::new()
@@ -95,7 +96,7 @@ impl TestRun<'_> {
         let Some(mut visible) = self.values_after_loading().await else {
             return Err(command_error("no member answers a read after it".to_owned()).into());
         };
-        // The clients' own values are already in the history.
+        // The clients' own values, which count up from `first_client_value`, are already in the history.
         visible.retain(|value| *value < first_client_value);
         for value in visible.union(&printed) {
             clients.record_preloaded(*value);
@@ -128,6 +129,7 @@ impl TestRun<'_> {
 
             let is_up_to_date = match &values {
                 Some(values) if allows_stale => {
+                    // The clients' values only grow, so any value from `first_marker` up was written after the command.
                     values.last().is_some_and(|largest| *largest >= first_marker)
                 }
                 Some(_) => true,

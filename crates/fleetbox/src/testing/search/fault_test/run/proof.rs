@@ -65,14 +65,15 @@ fn bare_majorities(
 
 impl TestRun<'_> {
     /// Whether the proof applies. It needs a member that can be isolated without losing the majority, a system whose
-    /// writes depend on a majority, and no damaged member, since that member is allowed to stay down.
+    /// writes depend on a majority, and no member whose files the test has corrupted, since that member is allowed to
+    /// stay down.
     pub(super) fn can_prove_rejoin(&self) -> bool {
         self.vms.len() > 2
             && self.profile.rejoin_proof_obstacle().is_none()
             && self.damaged_members().is_empty()
     }
 
-    /// Stops the run unless each of the `affected` members can take part in a write. The load must be running.
+    /// Stops the run unless each of the `affected` members can take part in a write. The clients must be writing.
     pub(super) async fn prove_rejoined(&self, affected: &BTreeSet<usize>) -> Result<(), RunStop> {
         if !self.can_prove_rejoin() {
             return Ok(());
@@ -111,7 +112,8 @@ impl TestRun<'_> {
         // The user has not asked for this isolation, so the answers of the isolated members must not cause a finding.
         let _hold = clients.hold(HeldClients::All, |member| !group.contains(&member));
 
-        // The witness checks these isolations like any other fault, and needs a plan step for each.
+        // The *witness*, which samples the guests to confirm each fault's effect, checks these isolations too, and
+        // needs a plan step for each.
         let mut outsider_labels = Vec::new();
         let mut steps = Vec::new();
         for (member, vm) in self.vms.iter().enumerate() {
@@ -122,6 +124,7 @@ impl TestRun<'_> {
             }
         }
 
+        // `true` waits for a sample of each guest from after the previous faults.
         self.witness.begin_phase(true).await;
         let isolations =
             try_join_all(outsider_labels.into_iter().map(|label| self.fork.isolate(label))).await?;

@@ -1,8 +1,10 @@
-//! Tests a register in *quiet rounds*, in which only one client writes at a time. Nothing here applies to a set.
+//! Tests a *register*, a single value that each write replaces, in *quiet rounds*, in which only one client writes at a
+//! time. Nothing here applies to a test that adds numbers to a set.
 //!
-//! Under load, each write overlaps another one that could have replaced its value at once. So no read has to return it,
-//! and a member that drops every write would still look linearizable. If a write is the only one in flight, the next
-//! read must return its value. Likewise, a compare-and-set can lose every race under load, but must succeed alone.
+//! Under *load*, when all clients work continuously, each write overlaps another one that could have replaced its value
+//! at once. So no read has to return it, and a member that drops every write would still look linearizable. If a write
+//! is the only one in flight, the next read must return its value. Likewise, a compare-and-set can lose every race
+//! under load, but must succeed alone.
 
 use std::time::Duration;
 

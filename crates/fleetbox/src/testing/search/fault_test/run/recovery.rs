@@ -1,10 +1,14 @@
 //! Waits until the cluster works again after its faults, and then makes the *final reads*.
 //!
-//! A cluster has recovered once it can do everything that it did in the baseline. Each wait here is bounded by the
-//! run's recovery limit, and a required state that does not come in time becomes a `no_recovery` finding.
+//! A cluster has recovered once it can do everything that it did in the *baseline*, the test's first run without
+//! faults. Each wait here is bounded by the run's recovery limit, and a required state that does not come in time fails
+//! the run with `no_recovery`.
 //!
 //! The final reads are one read on each member, without load. They tell a lost write from a stale read: a value that
 //! they still lack is considered lost. So they are repeated for as long as a member may still be catching up.
+//!
+//! The *load* is the clients' continuous stream of writes and reads. The clients test either a *set*, to which each
+//! write adds a new number, or a *register*, whose single value each write replaces.
 
 use std::time::Duration;
 
@@ -20,7 +24,7 @@ use crate::testing::search::servers::ServerMember;
 const CONTAINER_POLL: Duration = Duration::from_secs(1);
 
 impl TestRun<'_> {
-    /// Returns the labels of the members whose files this run has damaged.
+    /// Returns the labels of the members whose files this run has *damaged*, that is, corrupted on purpose.
     pub(super) fn damaged_members(&self) -> Vec<&str> {
         let members = self.clients.servers.members.iter();
         members.filter(|member| member.is_damaged()).map(|member| &*member.label).collect()
@@ -50,7 +54,9 @@ impl TestRun<'_> {
         let all_started = async {
             for member in &self.clients.servers.members {
                 while member.is_container_starting().await {
-                    // A register's writers only wait a limited time for a read after a start, so keep renewing it.
+                    // After a server's start, a register's writers pause until a read has succeeded, because a write
+                    // would hide a value that the restart has lost. That pause has a time limit, so keep restarting its
+                    // timer until the container is up.
                     self.clients.note_server_start();
                     sleep(CONTAINER_POLL).await;
                 }
@@ -79,7 +85,9 @@ impl TestRun<'_> {
             // and left to the final reads, which run without load.
             drop(self.read_round(Instant::now() + self.recovery_limit).await);
         } else if has_restarted && !self.can_prove_rejoin() {
-            // Neither a read nor the rejoin proof can show when a follower is back, so allow the usual start time.
+            // Some members refuse reads, and the *rejoin proof*, which isolates other members until a write needs the
+            // restarted one, does not apply. So nothing shows when that member is back, and it gets the usual start
+            // time.
             sleep(self.profile.start_time).await;
         }
         Ok(())
@@ -120,7 +128,7 @@ impl TestRun<'_> {
         result.map_err(|message| RunStop::stalled(AwaitedState::Recovery, message))
     }
 
-    /// Returns the stop for a cluster that has acknowledged no write within the recovery limit.
+    /// Returns the reason to stop the run for a cluster that has acknowledged no write within the recovery limit.
     pub(super) fn no_recovery_stop(&self, situation: &str) -> RunStop {
         RunStop::stalled(AwaitedState::Recovery, self.no_writes_message(situation))
     }
@@ -140,7 +148,8 @@ impl TestRun<'_> {
     }
 
     /// Reads on all members until they agree or have had their time to catch up, and logs the last round as the final
-    /// reads. Returns `false` if a set is wrong at that point. A register is left to the judge.
+    /// reads. Returns `false` if a set is wrong at that point. For a register it always returns `true`, because its
+    /// history is only checked for linearizability at the end of the run.
     pub(crate) async fn run_final_reads(&self) -> Result<bool, RunStop> {
         let history = &self.clients.history;
         let deadline = Instant::now() + self.recovery_limit;
@@ -166,6 +175,7 @@ impl TestRun<'_> {
                 .map_err(|message| RunStop::stalled(awaited, message))?;
             let round = first_read..history.log().operations.len();
 
+            // Only a set's reads can show that a member is still catching up, so a register's loop ends here.
             let state = if self.test.has_register() {
                 SetState::Correct
             } else {

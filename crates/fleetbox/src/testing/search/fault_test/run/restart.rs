@@ -1,11 +1,11 @@
 //! Checks what the members have stored on disk, by restarting them once more after the recovery and reading again.
 //!
 //! A member that was killed or lost power has to catch up with the others. If it only does so in memory, it still
-//! passes the final reads, because those are answered by the running process. So each such member is killed and started
-//! again.
+//! passes the *final reads*, which follow the recovery, because those are answered by the running process. So each such
+//! member is killed and started again.
 //!
-//! This restart is a kill without load. A power cut would cost a boot, and a write in flight would test the failover
-//! again instead of the disk.
+//! This restart is a kill without *load*, that is, while the clients are stopped. A power cut would cost a boot, and a
+//! write in flight would test the failover again instead of the disk.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -50,6 +50,8 @@ impl TestRun<'_> {
             return Ok(());
         }
 
+        // A member whose files the test has corrupted need not start again, and one without a server has nothing to
+        // kill.
         let has_no_server = |member: &usize| servers.members[*member].kind() == ServerKind::Nothing;
         if !self.damaged_members().is_empty() || groups.iter().flatten().any(has_no_server) {
             let gap = "another restart after the recovery, as a member is damaged or has no server";
@@ -77,7 +79,8 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    /// Kills the servers of these members and starts them again. The witness checks the kills like any other fault.
+    /// Kills the servers of these members and starts them again. The *witness*, which samples the guests to confirm
+    /// each fault's effect, checks these kills too.
     async fn restart(&self, group: &BTreeSet<usize>) -> Result<()> {
         let vms: Vec<_> = group.iter().map(|member| self.vms[*member].clone()).collect();
         let mut steps = Vec::new();
@@ -86,6 +89,7 @@ impl TestRun<'_> {
             steps.push(PlanStep::new(Duration::ZERO, Duration::ZERO, fault));
         }
 
+        // `false`, because the evidence for a kill needs no fresh sample from before it.
         self.witness.begin_phase(false).await;
         try_join_all(vms.iter().map(|vm| self.act(vm.clone(), ServerAction::Kill))).await?;
         for step in &steps {
@@ -112,11 +116,12 @@ impl TestRun<'_> {
     ) -> Result<(), RunStop> {
         self.await_containers().await;
         self.await_processes().await;
+        // `true` says that servers have been restarted.
         self.await_members_back(true).await?;
 
         // A member that answers reads may only be forwarding them. That is not enough if another group goes down next:
-        // this group must take part in writes first. And if followers refuse reads, only the proof shows that they
-        // are back.
+        // this group must take part in writes first. And if followers refuse reads, only a write that needs them shows
+        // that they are back. The *rejoin proof* forces such a write by isolating other members.
         if !self.profile.all_answer_reads || !is_last_group {
             self.prove_rejoined(group).await?;
         }

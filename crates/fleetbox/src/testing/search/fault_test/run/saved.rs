@@ -1,4 +1,5 @@
-//! Saves the host's side of a run together with its cluster's snapshot, so that each fork can continue from there.
+//! Saves the host's side of a run together with its cluster's snapshot, so that each *fork*, a cluster restored from
+//! that snapshot, can continue from there.
 //!
 //! No operation is in flight when the cluster is saved. But forking can act like a fault: the members may be unable to
 //! reach each other for a moment, and their wall clocks may jump (`search/fork_clock.rs`). A fork is therefore only
@@ -53,6 +54,7 @@ impl TestRun<'_> {
         let servers = &self.clients.servers;
         servers.call_all(ServerCall::Tick).await;
 
+        // Even an exit that the test allows means that the fork no longer has the saved server processes.
         let has_explained_exit =
             self.clients.history.log().events.contains(&RunEvent::ExplainedExit);
         let disturbance = if servers.has_trouble() || has_explained_exit {

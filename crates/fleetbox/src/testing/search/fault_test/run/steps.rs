@@ -49,6 +49,7 @@ impl TestRun<'_> {
     /// The plan often restarts the server next. That would cure a server that the step has wedged, and without new
     /// writes the restart would have nothing to lose.
     pub(super) async fn require_progress_after_step(&self) -> Result<(), RunStop> {
+        // No progress is required if the test has corrupted enough files to excuse an outage.
         if self.may_stay_down() {
             return Ok(());
         }
@@ -58,7 +59,8 @@ impl TestRun<'_> {
             }
         }
 
-        // On a busy host, the load alone can make the reads of a large set time out, so it stops for these reads.
+        // On a busy host, the clients' own traffic can make the reads of a large set time out, so the clients stop for
+        // these reads.
         let _hold = self.clients.hold(HeldClients::All, |_| true);
         match self.read_round(Instant::now() + self.recovery_limit).await {
             Ok(_) => Ok(()),
@@ -66,8 +68,8 @@ impl TestRun<'_> {
         }
     }
 
-    /// Repeats the steps that have failed in a phase, now that its faults are healed. `phase_had_faults` says whether
-    /// that phase contained anything besides steps.
+    /// Repeats the steps that have failed in a *phase*, a group of overlapping faults, now that its faults are healed.
+    /// `phase_had_faults` says whether that phase contained anything besides steps.
     ///
     /// A correct system may refuse a step during a fault, or while it recovers from one. But the rest of the plan
     /// relies on the step's effect, so it has to succeed eventually.

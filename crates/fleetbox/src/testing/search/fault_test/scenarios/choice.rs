@@ -1,8 +1,8 @@
-//! Chooses the scenarios that a test runs, and handles the scenarios that it cannot run.
+//! Chooses the *scenarios* (built-in fault plans) that a test runs, and handles the scenarios that it cannot run.
 //!
-//! An *obstacle* is a reason why a scenario cannot run, such as too few members or no durable disks. By default, a test
-//! just runs the scenarios that fit. If the user has chosen a scenario explicitly, an obstacle is an error or makes the
-//! test inconclusive.
+//! An *obstacle* is a reason why a scenario cannot run, such as too few members, or no *durable* disks, which lose
+//! unflushed writes in a power cut. By default, a test just runs the scenarios that fit. If the user has chosen a
+//! scenario explicitly, an obstacle is an error or makes the test inconclusive.
 //!
 //! There is one exception, for compatibility. A program that was written for an earlier release may choose
 //! [`FaultScenario::all`], and so get newer scenarios that it knows nothing about and cannot filter out. Those
@@ -23,7 +23,8 @@ use crate::testing::search::fault_test::profile::SystemProfile;
 use crate::testing::search::fault_test::storage::DamageTarget;
 use crate::testing::search::{SearchReport, SearchWarning, SearchWarningKind};
 
-/// The scenarios that release 3873237e added, together with the user's steps. Release e3c95275 does not know them.
+/// The scenarios that release 3873237e added, together with *steps*, the user's commands that a plan can run. Release
+/// e3c95275 does not know them.
 const ADDED_WITH_STEPS: [FaultScenario; 7] = [
     FaultScenario::StepPartition,
     FaultScenario::StepRolling,
@@ -61,7 +62,7 @@ impl FaultTest {
             return Err(obstacle.to_error(scenario));
         }
 
-        // Make up the measurements that the baseline would have taken.
+        // Make up the measurements that a test takes before its first plan (the *baseline*).
         let mut profile = SystemProfile {
             members,
             leader: self.leader.as_ref().map(|_| ClientCommand::Leader),

@@ -1,7 +1,8 @@
-//! Builds the plans of the scenarios that attack the leader, or its connection to a majority of the members.
+//! Builds the plans of the *scenarios*, a fault test's built-in sequences of faults, that attack the leader, or its
+//! connection to a majority of the members.
 //!
 //! The table in `mod.rs` maps each scenario to its function. Times are multiples of `maker.fault_length`, which is
-//! about twice the system's failover time.
+//! about twice the system's failover time. `maker.roles` lists the leader first, and then the followers.
 
 use std::time::Duration;
 

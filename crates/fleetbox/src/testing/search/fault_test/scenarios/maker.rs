@@ -1,8 +1,11 @@
 //! The building blocks for a fault test's plans, and the generator of its random plans.
 //!
-//! [`PlanMaker`] contains the facts that a plan may depend on, most of which the baseline has measured. A scenario's
-//! function uses them to write a [`PlanDraft`], in which each fault is spelled as in a plan file. Nothing here does
-//! I/O.
+//! [`PlanMaker`] contains the facts that a plan may depend on, most of which the test has measured beforehand. The
+//! function of each *scenario*, a built-in sequence of faults, uses them to write a [`PlanDraft`], in which each fault
+//! is spelled as in a plan file. Nothing here does I/O.
+//!
+//! To *damage* a member is to corrupt one of its files. The *user's steps* are commands, such as a compaction, that a
+//! plan can run, whereas a `PlanStep` is any line of a plan.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -157,6 +160,7 @@ impl PlanMaker {
     /// If the leader is unknown, the faults are repeated with each member in the leader's role. The real leader should
     /// keep its position while the others are hit, so one of the repeats reaches it.
     pub(super) fn aimed_at_leader(&self, build: fn(&Self) -> PlanDraft) -> PlanDraft {
+        // Without a known leader, `roles` contains the members' labels.
         let is_leader_known = self.roles != self.members;
         if is_leader_known {
             return build(self);

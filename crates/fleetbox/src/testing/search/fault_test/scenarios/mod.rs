@@ -130,9 +130,9 @@ pub(super) struct ScenarioRow {
 /// What a scenario requires, besides enough members.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScenarioNeed {
-    /// The test names files to damage.
+    /// The test names files to damage, that is, to corrupt on purpose.
     Damage,
-    /// The test defines a step.
+    /// The test defines a *step*, a command of the user's that a plan can run, such as a compaction.
     Steps,
     /// The members' disks lose their unflushed writes in a power cut.
     DurableDisks,

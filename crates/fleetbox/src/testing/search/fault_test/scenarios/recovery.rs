@@ -1,7 +1,11 @@
-//! Builds the plans of the scenarios that test how members recover and catch up, or that run the user's steps.
+//! Builds the plans of the scenarios that test how members recover and catch up, or that run the user's *steps*,
+//! commands such as a compaction. A *scenario* is a built-in sequence of faults.
 //!
 //! These scenarios can leave a follower with wrong data, but many systems only show a follower's data once it leads. So
 //! several plans end with a *handover*: a pair of isolations that makes that follower the likely next leader.
+//!
+//! `maker.fault_length` is about twice the system's failover time, and `maker.roles` lists the leader first. The
+//! clients are *unthrottled* if they write as fast as they can.
 
 use std::time::Duration;
 
@@ -39,6 +43,7 @@ fn restart_gap(maker: &PlanMaker) -> Duration {
 /// up. It then gets the chance to lead.
 pub(super) fn lagging_follower(maker: &PlanMaker) -> Vec<PlanDraft> {
     let mut plans = Vec::new();
+    // In these plans, the clients keep their speed after the outage.
     for outage in follower_outages(maker, false) {
         plans.push(hand_over_to_first_follower(maker, outage));
     }

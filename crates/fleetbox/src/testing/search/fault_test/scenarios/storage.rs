@@ -1,8 +1,8 @@
 //! Builds the plans of the scenarios that test what the members keep on disk, by cutting the power of all members (a
-//! *blackout*) or by damaging files.
+//! *blackout*) or by *damaging* (corrupting) files. A *scenario* is a built-in sequence of faults.
 //!
-//! The table in `mod.rs` maps each scenario to its function. The sizes of the server's flushes and the files to
-//! damage come from the baseline (`fault_test/storage.rs`).
+//! The table in `mod.rs` maps each scenario to its function. The sizes of the server's flushes and the files to damage
+//! come from the *baseline*, which measures the system before any plan runs (`fault_test/storage.rs`).
 
 use super::maker::{AT_ONCE, BRIEF, PlanDraft, PlanMaker};
 use crate::api::cluster::EndCondition;
@@ -51,7 +51,7 @@ pub(super) fn cut_at_flush(maker: &PlanMaker) -> Vec<PlanDraft> {
         return Vec::new();
     }
     // Up to half of the flushes only store the commit block of the file system's journal, so the median may be too
-    // small.
+    // small. The size two thirds of the way up counts as the usual one.
     let usual_kib = sizes_kib[sizes_kib.len() * 2 / 3];
 
     // A cut waits for a flush of at least `from_kib`, and strikes at the `nth` flush, counting from that one.
