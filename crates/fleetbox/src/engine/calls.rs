@@ -72,7 +72,8 @@ macro_rules! calls {
     };
 }
 
-/// Encodes an answer as JSON. The answer itself becomes the lease, because it owns the locks and holds taken for the caller.
+/// Encodes an answer as JSON. The answer itself becomes the lease, which the server keeps until the caller is done,
+/// because it owns the locks and running VMs that were acquired for the caller.
 fn encode(answer: impl Serialize + Send + Sync + 'static) -> Result<Leased<Vec<u8>>> {
     Ok(Leased::new(codec::to_json(&answer)?, answer))
 }

@@ -1,7 +1,7 @@
 //! Attaches, detaches and grows the disks of a running VM.
 //!
-//! Each change is made in two places: in the VMM, through the holder, and in the VM's record. Nothing here talks to the
-//! guest.
+//! Each change is made in two places: in the VMM, through the holder process that runs it, and in the VM's record.
+//! Nothing here talks to the guest. An attached disk occupies *slots*, of which a VM has a fixed number.
 
 use super::launch::additions::make_disk;
 use super::launch::sources::Sources;
@@ -30,6 +30,7 @@ async fn lock_for_change(paths: &Paths, vm: &VmId) -> Result<(VmRecord, Client, 
 pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Result<()> {
     let (mut record, client, _lock) = lock_for_change(sources.paths, vm).await?;
 
+    // Validate the disk together with the VM's other disks. If the VM has had it before, it counts only once.
     let mut all_disks = Vec::new();
     for placed in &record.placed_disks {
         if placed.disk != *disk {

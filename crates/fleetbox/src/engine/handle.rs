@@ -3,6 +3,9 @@
 //!
 //! The methods in this file are the ones that cannot simply be forwarded to a remote host, because they involve the
 //! caller's own files, ports or connections.
+//!
+//! A cluster's *holder* is the process that runs its VMs, and a *hold* is an open connection to it that keeps a VM
+//! running.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,9 +1,9 @@
 //! Watches a running VM on behalf of a handle, and cuts off the handle's connections as soon as the VM or its holder
 //! exits. Otherwise a call could keep waiting for a guest that is gone.
 //!
-//! A *hold* is an open connection to the holder. It keeps the holder alive, and optionally one VM, and the holder
-//! reports on it whenever a VM exits. [`WatchedHold`] serves a handle that keeps its VM running, and [`UnheldVmWatch`]
-//! serves a handle that does not, such as one from `Vm::find`.
+//! The *holder* is the process that runs a cluster's VMs, and a *hold* is an open connection to it. It keeps the holder
+//! alive, and optionally one VM, and the holder reports on it whenever a VM exits. [`WatchedHold`] serves a handle that
+//! keeps its VM running, and [`UnheldVmWatch`] serves a handle that does not, such as one from `Vm::find`.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -12,7 +12,8 @@ use crate::model::spec::Name;
 use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::{place, record};
 
-/// A VM's record, and its holder's status reduced to that VM. The status is `None` if no holder is running.
+/// A VM's record, and the status of its holder (the process that runs its cluster), reduced to that VM. The status is
+/// `None` if no holder is running.
 pub(super) type ListedVm = Result<(VmRecord, Option<HolderStatus>)>;
 
 /// Lists all VMs, and queries their holders concurrently. A problem with one VM only fails that VM's entry.
@@ -24,7 +25,7 @@ pub(super) async fn list(paths: &Paths) -> Result<Vec<ListedVm>> {
 
 async fn list_cluster(cluster: ClusterPaths) -> Result<Vec<ListedVm>> {
     let mut records = record::members(&cluster)?;
-    // Hide the VMs that only exist to create a golden snapshot.
+    // Hide the temporary VMs that fleetbox boots to cache a first boot as a golden snapshot.
     records.retain(|record| !record.as_ref().is_ok_and(|record| record.golden));
     if records.is_empty() {
         return Ok(Vec::new());

@@ -1,5 +1,8 @@
 //! Removes what killed processes left in the state directory, along with expired cache entries. Anything that a live
 //! process is still working on stays.
+//!
+//! A *half-made* directory is one that a process was creating or removing. *Goldens* are cached snapshots of first
+//! boots, *blobs* are uploads from remote callers, and a *keeper* keeps an SSH connection open between CLI commands.
 
 use std::path::PathBuf;
 use std::time::Duration;

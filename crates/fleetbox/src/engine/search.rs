@@ -1,9 +1,9 @@
 //! Stores the snapshots of crash tests and fault searches, and cleans them up.
 //!
 //! Each search forks its VMs from a temporary snapshot. A crash test also keeps its recording of disk writes and its
-//! finding in that snapshot's directory. While the search runs, it *claims* the snapshot by locking a file of the same
-//! name. The kernel releases the lock even if the search is killed, and [`sweep`] then removes the snapshot unless it
-//! has a finding.
+//! *finding* (a saved failure) in that snapshot's directory. While the search runs, it *claims* the snapshot by locking
+//! a file of the same name. The kernel releases the lock even if the search is killed, and [`sweep`] then removes the
+//! snapshot unless it has a finding.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -95,7 +95,8 @@ impl FileRecording {
         Ok(Self { hold, file })
     }
 
-    /// Waits for the workload's last mark, completes the file, and returns the number of entries.
+    /// Waits until the workload signals its end with a last mark, completes the file, and returns the number of
+    /// entries.
     pub(crate) async fn ended(self) -> Result<u64> {
         let entries = self.hold.ended().await?;
         write_log::finish(&self.file, entries)?;

@@ -1,4 +1,5 @@
-//! The files through which test processes cooperate: setup notes, setup memos and breakpoints.
+//! The files through which test processes cooperate: setup notes, setup memos and breakpoints. A *setup* is test
+//! preparation that runs once, and is cached as a snapshot.
 //!
 //! - A setup's *family* is one setup function with one set of VM options (see `api/setup_cache.rs`). Each family has
 //!   two notes and a lock, which are stored on the same host as its snapshots.

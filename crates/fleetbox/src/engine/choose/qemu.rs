@@ -14,7 +14,7 @@ use crate::sys::packages::HostPackage;
 
 /// Enterprise Linux ships only this QEMU, which runs guests of the host's architecture.
 const QEMU_KVM: &str = "/usr/libexec/qemu-kvm";
-/// The first version with `-netdev dgram`, which the switch needs.
+/// The first version with `-netdev dgram`, which the switch (fleetbox's userspace network) needs.
 const VERSION_MIN: Version = Version::new(7, 2, 0);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

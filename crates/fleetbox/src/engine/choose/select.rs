@@ -3,6 +3,8 @@
 //! A backend is either *required* or chosen automatically. `FLEETBOX_BACKEND` requires one, and so can the caller of a
 //! new VM. If a required backend is unusable, the start fails. An automatic choice may fall back to a slower backend or
 //! to emulation, and then comes with a note that tells the user why.
+//!
+//! The *switch* is the userspace network, for hosts without network namespaces or tap devices.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

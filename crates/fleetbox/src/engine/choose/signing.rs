@@ -84,7 +84,8 @@ pub(super) fn copy(
         .hint(format!("set {} to a signed fleetbox binary", env::HELPER))
     })?;
 
-    // A directory cannot be renamed over one that contains files, so an old copy is replaced by itself.
+    // A directory cannot be renamed over one that contains files, so if there is an old copy, only the file is
+    // replaced.
     if has_copy {
         nofollow::rename(&program, &signed).map_err(|e| Error::io("replace", &signed, e))?;
         return Ok(signed);

@@ -174,6 +174,7 @@ impl Follower {
     }
 
     fn process_line(&mut self, line: &str) {
+        // A mark is a known text that shows which stage the boot has reached.
         let mark = marks::mark(line);
         if self.in_previous_boot {
             // The new boot begins with the first line that shows a stage. systemd's lines do not count, because it also

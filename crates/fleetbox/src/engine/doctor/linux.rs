@@ -1,5 +1,7 @@
 //! The `fleetbox doctor` checks for Linux: the network, `/dev/net/tun`, KVM, cloud-hypervisor, the VMM sandbox, and
 //! whether logging out would kill VMs.
+//!
+//! The *holder* is the process that runs a cluster's VMMs. The *switch* is the userspace network that it falls back to.
 
 use std::path::Path;
 

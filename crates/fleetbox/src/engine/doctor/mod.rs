@@ -1,8 +1,8 @@
 //! The checks behind `fleetbox doctor`, and the host requirements that make a test skip.
 //!
-//! Where possible, a feature is checked by using it: a [`Probe`] starts a real holder in a temporary directory, and
-//! runs each VMM in it. The probe leaves nothing behind. This file has the checks for all systems, and `linux` or
-//! `macos` adds its own.
+//! Where possible, a feature is checked by using it: a [`Probe`] starts a real holder (the process that runs a
+//! cluster's network and VMMs) in a temporary directory, and runs each VMM in it. The probe leaves nothing behind. This
+//! file has the checks for all systems, and `linux` or `macos` adds its own.
 //!
 //! Each check returns a description of what works, or an error whose hint is the fix. `Check::of` turns that into a row
 //! of the report. Its verdict argument applies if the check failed: `Missing` if VMs cannot run, and `Limited` if they

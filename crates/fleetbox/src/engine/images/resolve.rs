@@ -75,7 +75,7 @@ pub(super) fn fall_back_to_cached_pin(
 
     let alias = catalog::canonical(reference.trim());
     for (slot, record) in cache::fetched_versions(paths, alias, alias, arch) {
-        // No catalog has ever pinned a replacement.
+        // A replacement is the publisher's current image, fetched because a pinned one was gone. No catalog pinned it.
         if settings.pinned_only && record.snapshot.ends_with(replacement::SUFFIX) {
             continue;
         }
@@ -170,7 +170,8 @@ async fn resolve_pin(
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let slot = CacheSlot::new(paths, pin.alias, pin.snapshot, arch);
-    // A cached replacement shows that the pinned image was gone before, so the server is not asked for it again.
+    // A cached replacement (the publisher's current image) shows that the pinned image was gone before, so the server
+    // is not asked for it again.
     if !settings.pinned_only
         && slot.load().is_none()
         && let Some(image) = replacement::cached(paths, pin, arch)

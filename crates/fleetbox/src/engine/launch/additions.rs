@@ -1,6 +1,10 @@
 //! Checks, fingerprints and copies what a caller adds to a stock VM: a kernel, extra disks and live mounts.
 //!
 //! The file formats are handled by `disk::kernel` and `engine::prepare`.
+//!
+//! To *stage* the caller's kernel is to turn a kernel file, build tree or package into one kernel file and one module
+//! directory. The fingerprints go into the cache key of a *golden snapshot*: a VM saved after its first boot, which
+//! later starts with the same configuration restore instead of booting.
 
 use std::path::PathBuf;
 
@@ -31,6 +35,7 @@ use crate::sys::{nofollow, user_file};
 /// Checks the kernel files and live mount directories, which must be usable at every start.
 pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
     user_file::check_links(spec)?;
+    // The kernel may be a build tree, which is a directory and so cannot be opened as a file.
     let is_tree = |path: &&PathBuf| path.is_dir() && spec.kernel.file.as_ref() == Some(path);
     spec.kernel
         .files()
@@ -71,6 +76,8 @@ pub(super) async fn stamps(
     for path in kernel.files() {
         stamps.push(content_digest(sources.paths, path.clone()).await?);
     }
+    // A generated initramfs contains the `early` modules, and the `overrides` that hide the image's builds of the
+    // caller's modules.
     let early = sources.staged.iter().flat_map(|staged| staged.early.iter().flatten());
     stamps.extend(early.map(|module| hex(&Sha256::digest(&module.code))));
     stamps.extend(sources.staged.iter().flat_map(|staged| &staged.overrides).map(|it| match it {
@@ -172,7 +179,8 @@ pub(super) async fn stage(
     work::run("find a kernel", move |cancel| StagedKernel::of(&paths, &spec, cancel)).await
 }
 
-/// Completes the staging, now that the image is known.
+/// Completes the staging by reconciling the caller's modules with the image's own. `is_cold` means that the VM boots,
+/// rather than being restored from a golden snapshot.
 pub(super) async fn fit_to_image(
     paths: &Paths,
     spec: &VmSpec,
@@ -216,6 +224,7 @@ async fn copy_kernel(
     (record, member): (&VmRecord, &MemberPaths),
     to: &MemberPaths,
 ) -> Result<()> {
+    // Other VMs boot whichever kernel is installed on their disk, so they need no copy.
     if !record.spec.kernel.is_fixed() {
         return Ok(());
     }

@@ -1,4 +1,8 @@
 //! The parts of a start that concern the guest agent: whether the VM can have one, and whether its guest runs it.
+//!
+//! The agent is a process in the guest that runs commands without SSH. The holder, the process that runs a cluster's
+//! VMs, reaches it over a hidden *control NIC*. A holder that an older fleetbox release started cannot provide that
+//! NIC.
 
 use std::time::Duration;
 
@@ -36,6 +40,7 @@ pub(super) fn check(
     prepared: &PreparedLaunch,
 ) -> Result<()> {
     let saved = prepared.saved.as_ref().map(|saved| &saved.member.record);
+    // An existing VM or a fork has the agent state in its record. A new VM gets whatever its spec and backend imply.
     let state = match known.or(saved) {
         Some(record) => record.agent,
         None if launch.has_old_holder => AgentState::Absent,
@@ -56,7 +61,7 @@ pub(super) async fn cannot_run(session: &Session) -> bool {
     {
         return false;
     }
-    // Silence alone proves nothing on a busy host.
+    // Silence alone proves nothing on a busy host, so check over SSH that the agent's ready file is missing too.
     let mut check = Command::new(session.with_via(Via::Ssh), "test");
     check.args(["!", "-e", READY_FILE]).sudo().for_fleetbox().polling().timeout(CHECK_TIMEOUT);
     check.run().await.is_ok()

@@ -1,6 +1,10 @@
 //! The part of a start that runs under the cluster lock: joining a running VM, or creating and booting one.
 //!
 //! It ends once the VMM is running. The long wait for the guest happens in `finish`, without the lock.
+//!
+//! The *holder* is the process that runs a cluster's VMMs. A *hold* is an open connection to it, which keeps the holder
+//! and one VM running. The *permit* is this start's share of the cluster lock, plus its turn among its *siblings*, the
+//! members that the same call starts.
 
 use std::time::{Duration, Instant};
 
@@ -46,6 +50,7 @@ pub(super) async fn join(launch: &Launch, record: VmRecord, paused: bool) -> Res
     let hold = client.hold(Some(&request.name)).await?;
     route_to_host(request, &record, client).await?;
     if let Some(sent) = &request.sent {
+        // A remote caller's guests reach its ports through listeners in this process.
         client.lend(&request.name, &sent.ports).await?;
     }
     // A paused guest would never answer.
@@ -94,7 +99,8 @@ pub(super) async fn boot(
             // The VM never ran. Remove it, so that the next attempt can use different options.
             optional::remove_dir_atomically(launch.member().dir())?;
         }
-        // Tell the retry loop if a boot may replace the failed restore.
+        // Tell the retry loop if a boot may replace the failed restore. It may for a warm start, whose snapshot is only
+        // a cache, and for a snapshot in the old format 1, whose compatibility cannot be fully checked in advance.
         if error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = prepared.saved.filter(|saved| !saved.boots)
             && (request.origin == Origin::Warm || saved.is_format_1)
@@ -143,6 +149,8 @@ async fn write_files(
 
 /// Lets the host reach the VM directly, if the caller asks for that.
 async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Client) -> Result<()> {
+    // On a Mac, the route is a NIC that the VM gets at its creation, so it is only checked. Elsewhere the holder adds
+    // one.
     if host_nic::is_requested(request, record.backend) {
         host_nic::check(request, Some(record))
     } else if request.host_routable {
@@ -156,7 +164,8 @@ async fn route_to_host(request: &StartRequest, record: &VmRecord, client: &Clien
 /// removed while it runs. A holder that was already running has other members and stays.
 async fn wait_for_holder_exit(cluster: &ClusterPaths, was_running: bool) {
     if !was_running {
-        // The holder keeps this lock until it exits. After a timeout, its warden cleans up instead.
+        // The holder keeps this lock until it exits. After a timeout, its parent process (the warden) cleans up
+        // instead.
         let _ =
             tokio::time::timeout(HOLDER_EXIT_TIMEOUT, lock::lock(&cluster.holder_lock(), || ()))
                 .await;
@@ -226,7 +235,8 @@ async fn boot_until_alive(
             granted.record_holder(hold)?;
         }
         progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
-        // Without a second attempt, a silent guest gets its whole boot timeout and then fails with `BootCause::Silent`.
+        // Silence is only worth detecting here if the guest can be booted again under emulation. Otherwise it gets its
+        // whole boot timeout, and then fails with `BootCause::Silent`.
         let emulated = if restored { None } else { start.emulated(&record.spec) };
         let Some(emulated) = emulated else { return Ok((accel, backend)) };
         if !ready::is_silent(hold, &console).await? {

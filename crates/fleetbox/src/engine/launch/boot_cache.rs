@@ -1,4 +1,5 @@
-//! Speeds up the boot of a golden snapshot with the caches that another golden snapshot of the image has compiled.
+//! Speeds up the first boot of a VM that will be saved as a golden snapshot, which later starts restore instead of
+//! booting. It reuses the caches, such as compiled AppArmor profiles, from another golden snapshot of the same image.
 //!
 //! The caches are delivered in the initrd, because AppArmor runs before cloud-init can write anything, and the host
 //! cannot modify an ext4 file system.

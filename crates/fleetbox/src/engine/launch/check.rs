@@ -30,6 +30,7 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
     // A fork of a named snapshot gets the saved files, so the originals need not exist any more.
     if !matches!(request.origin, Origin::Snapshot(..)) {
         let parts = spec.user_data.read().map_err(|e| e.within("cannot use the user data"))?;
+        // A lean boot skips cloud-init. It uses a disk to which one full boot has applied the user data.
         if spec.kernel.lean && parts.all().any(UserPart::runs_early) {
             return Err(Error::refused(
                 "the user data may contain per-boot steps, but a lean boot does not run cloud-init",

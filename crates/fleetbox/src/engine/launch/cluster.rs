@@ -1,6 +1,10 @@
 //! Starts several members of a cluster concurrently, and rolls all of them back if one fails.
 //!
 //! Each member goes through `start::run` in its own task. A semaphore limits how many boot at once.
+//!
+//! The *holder* is the process that runs the cluster's VMs. A VM runs while a caller *holds* it through an open
+//! connection, or indefinitely once it is *detached*. Each new member has an *unfinished marker*, a file that makes the
+//! cleanup delete it if this process dies before all members are up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,6 +80,7 @@ pub(crate) async fn start(
             // Release the holds only now. The holder kills a VM that is neither held nor detached, which would prevent
             // a clean shutdown.
             drop(members);
+            // A member that is already gone needs no rollback.
             rollback.retain(|error| error.kind() != ErrorKind::NotFound);
             Err(explain(error, &asked, &rollback))
         }

@@ -26,19 +26,23 @@ pub(super) struct Launch {
     pub client: Client,
     pub undo_log: UndoLog,
     pub siblings: Siblings,
-    /// The caller's kernel and modules, once they have been staged. Forks of named snapshots have none.
+    /// The caller's kernel and modules, once they have been located and unpacked. A fork of a named snapshot has none,
+    /// because it uses the saved kernel.
     pub staged: Option<Arc<StagedKernel>>,
     /// The VM's memory reservation, once it has been admitted.
     pub memory: Option<GrantedMemory>,
-    /// Whether the cluster is running already, under the holder of a release without a guest agent.
+    /// Whether the cluster's holder (the process that runs its VMs) was started by an older fleetbox release, which
+    /// does not support the guest agent.
     pub has_old_holder: bool,
 }
 
 /// State shared by the members that one call starts together.
 #[derive(Clone, Default)]
 pub(super) struct Siblings {
-    /// Lets siblings take turns and share the cluster lock, instead of competing for it. See `StartPermit`.
+    /// Siblings queue for this mutex to take turns, and share the cluster lock inside it instead of competing for that
+    /// lock. The reference is weak, so the cluster lock is released when the last sibling is done with it.
     pub queue: Arc<tokio::sync::Mutex<Weak<Lock>>>,
+    /// The fixture drives that siblings have already packed, for the others to link to.
     pub packed: PackedFixtures,
 }
 
@@ -76,6 +80,7 @@ impl Launch {
     pub(super) fn sources(&self) -> Sources<'_> {
         Sources {
             paths: &self.paths,
+            // The files that a caller on another host has uploaded.
             sent: self.request.sent.as_ref(),
             staged: self.staged.as_deref(),
         }
@@ -87,6 +92,8 @@ impl Launch {
         if self.memory.is_none() {
             let requests = [&self.request];
             let cluster = self.cluster.name()?;
+            // `false` means that this is a single start, not a cluster start. The result lacks the VM if it needs no
+            // reservation, as on the fake backend without a memory limit.
             let granted =
                 admission::admit_all(&self.paths, &requests, &cluster, &self.progress, false);
             self.memory = granted.await?.remove(&self.request.name);

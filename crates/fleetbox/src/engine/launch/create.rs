@@ -1,6 +1,9 @@
 //! Creates a new VM's directory, with its record, disks, cloud-init seed and pinned host key.
 //!
 //! The files are written to a temporary directory that is then renamed, so no process sees a partly created VM.
+//!
+//! A *fork* is a VM created from a snapshot. A *golden snapshot* is one that fleetbox caches after a first boot, so
+//! that later VMs with the same configuration can be forks of it.
 
 use std::time::SystemTime;
 
@@ -80,8 +83,11 @@ pub(super) async fn create(
     made.and(packed)?;
     additions::record_kernel_builds(launch.sources(), &record, &member)?;
     disk::create_for(&record, &member.disk())?;
+    // A fork either restores the saved memory, or only boots from the saved disks.
     let boots = saved.is_some_and(|saved| saved.boots);
     let instance = GuestInstance::of(&record, saved)?;
+    // cloud-init configures a guest once for each instance ID. A new guest's ID is stored, so that its forks can keep
+    // it.
     match instance.origin {
         GuestOrigin::Image => instance::write(&member.added(), instance.id.clone())?,
         GuestOrigin::ForkAsNewInstance { .. }
@@ -93,6 +99,7 @@ pub(super) async fn create(
     }
     write_seed(&record, &member, (&client_key, &host_key), &instance)?;
     if matches!(request.origin, Origin::Boot | Origin::Warm) {
+        // The warnings are about the user data, so the instance ID and the keys can be left empty.
         for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
             progress.note(warning);
         }
@@ -112,6 +119,7 @@ pub(super) async fn create(
     if needs_packing {
         siblings.packed.note(&launch.sources().staged_fixtures(&record.spec.fixtures), &target);
     }
+    // The directory has its final name now, so its guard must not delete it.
     half_made.keep();
     let restore =
         saved.filter(|_| !boots).map(|saved| saved.restore(&record, host_key.private_openssh()));
@@ -146,6 +154,7 @@ fn new_record(
     let members: Vec<_> = record::members(cluster)?.into_iter().flatten().collect();
     let index = free_index(&record::indices(cluster)?, request.index);
     let known = members.iter().flat_map(VmRecord::nics).map(|nic| (nic.network, nic.number));
+    // A fork keeps the network numbers that it was saved with, where possible.
     let preferred = saved.map_or(&[][..], |saved| &saved.member.record.networks);
     let place = address::place(index)?;
     let record = VmRecord {
@@ -191,7 +200,8 @@ fn free_index(taken: &[usize], preferred: Option<usize>) -> usize {
     preferred.filter(|index| !taken.contains(index)).unwrap_or_else(|| record::lowest_free(taken))
 }
 
-/// The cloud-init instance that a new VM's guest is.
+/// The cloud-init instance ID of a new VM. A fork keeps its snapshot's ID, so that cloud-init does not configure it
+/// again. A snapshot from an earlier release has no stored ID, so its forks get a new one.
 struct GuestInstance {
     id: String,
     origin: GuestOrigin,

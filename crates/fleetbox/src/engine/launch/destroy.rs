@@ -1,4 +1,5 @@
-//! Stops and deletes VMs, regardless of whether anyone still holds them.
+//! Stops and deletes VMs, even if other callers are still using them. The *holder* is the process that runs a cluster's
+//! VMs, and `client` talks to it.
 
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ const SHUTDOWN_SCAN_BYTES: u64 = 1 << 20;
 
 /// Cuts the VM's power and deletes it with its disks. Does nothing if the VM is already gone.
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
+    // An earlier fleetbox, written in Go, shares the state directory. Its VMs are never modified.
     go_tool::refuse(&cluster.member(vm))?;
     let cluster_lock = match lock::lock(&cluster.lock(), || ()).await {
         // Without the directory there is nothing to destroy.
@@ -61,7 +63,7 @@ async fn power_off_from_inside(
     let member = paths.member(vm);
     let mut offset = member.console().metadata().map_or(0, |file| file.len());
     if let Some(record) = VmRecord::read(&member)?.filter(VmRecord::is_lean) {
-        // The lean init powers off on SIGUSR2.
+        // A lean boot has a shell script as its init instead of systemd. That script powers off on SIGUSR2.
         let mut signal = Command::new(session::session(paths, &record, client)?, "sh");
         return signal.args(["-c", "kill -USR2 1"]).sudo().prefer_agent().output().await.map(drop);
     }

@@ -17,7 +17,8 @@ use crate::store::whole::write_atomic;
 
 /// Waits until the guest accepts a login, has mounted its fixtures, and has applied its user data.
 ///
-/// `failed_restore` is a golden snapshot that an earlier attempt of this start could not restore, with the error.
+/// `failed_restore` is a golden snapshot (a cached first boot) that an earlier attempt of this start could not restore,
+/// with the error.
 pub(super) async fn wait(
     launch: &Launch,
     running: RunningVm,
@@ -40,6 +41,8 @@ pub(super) async fn wait(
         restored,
         readiness: ready::Readiness::of(request, &record, restored),
     };
+    // `accel` is `None` if this start only joined a VM that another start had booted. The steps below that test it are
+    // left to that other start. A `restored` guest has not booted, so it skips the steps that check a boot.
     let mut ready = ready::wait(guest, &mut hold, progress).await;
     if ready.is_ok() && accel.is_some() && !restored {
         ready = fixtures::wait_until_mounted(&session, &record).await;
@@ -99,8 +102,8 @@ async fn clean_up_failed(
         }
         return error;
     }
-    // Dropping the hold would also kill the VM, but it must be gone by the time the caller sees the error. If the
-    // holder does not reply, there is nothing left to kill.
+    // Dropping the hold (the connection that keeps the VM running) would also kill the VM, but it must be gone by the
+    // time the caller sees the error. If the cluster's holder process does not reply, there is nothing left to kill.
     drop(client.act(vm, MemberAction::POWER_CUT).await);
     // The directory stays for its console log. The marker lets the next start recreate the VM with other options.
     if undo_log.is_first_boot()

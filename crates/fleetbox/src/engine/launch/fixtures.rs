@@ -1,8 +1,8 @@
 //! Creates a VM's fixture drives, and checks that the guest has mounted them.
 //!
-//! Drives are packed anew for each boot or warm start, but a fork of a named snapshot gets the saved ones.
-//! Members that start together share them through hard links, and a remote
-//! caller uploads them already packed. `disk::fixture` writes the file systems.
+//! A *fixture* is a read-only copy of a host directory, packed into a drive. Drives are packed anew for each boot or
+//! warm start, but a fork of a named snapshot gets the saved ones. Members that start together (*siblings*) share them
+//! through hard links, and a remote caller uploads them already packed. `disk::fixture` writes the file systems.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -56,7 +56,8 @@ impl PackedFixtures {
     }
 }
 
-/// One empty placeholder for each fixture, which gives a golden snapshot the same number of drives as its forks.
+/// One empty drive for each fixture. A golden snapshot (the cached first boot that a warm start restores) is saved with
+/// these, so that it has the same number of drives as its forks.
 pub(super) fn blank(spec: &VmSpec) -> Vec<FixtureSpec> {
     spec.fixtures.iter().map(|_| FixtureSpec::blank()).collect()
 }

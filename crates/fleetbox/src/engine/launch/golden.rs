@@ -1,4 +1,5 @@
-//! Finds or creates the golden snapshot that a warm start forks.
+//! Finds or creates a *golden snapshot*: a VM that was saved after its first boot. A *warm start* restores a copy of
+//! it, which is much faster than a *cold boot*.
 //!
 //! The first start of a VM configuration boots a temporary VM, waits until it is idle, and saves it under a hash of
 //! that configuration. Concurrent starts wait on a lock for that key, and then use the same snapshot. If no snapshot
@@ -152,8 +153,8 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
         return Ok(GoldenOutcome::Unavailable);
     }
     let spec = &request.spec;
-    // Offer the disk to `find_with_same_root`, unless the boot was lean, or used a custom kernel, extra disks or
-    // firmware. The root key covers none of those.
+    // Write the marker file that offers this disk to `find_with_same_root`, unless the boot was lean (without
+    // cloud-init), or used a custom kernel, extra disks or firmware. The root key covers none of those.
     if !spec.kernel.is_fixed() && spec.disks.is_empty() && spec.hardware.firmware.is_none() {
         write_atomic(&dir.root_mark(&root_key(launch, prepared)?), b"")?;
     }
@@ -378,6 +379,7 @@ async fn save(
     let _held = WatchedHold::new(hold, name.clone(), &session)?;
     wait_until_idle(&record, &session).await?;
     let source = SaveSource { record, session: session.clone() };
+    // `None`: this is not a snapshot of a whole cluster. `true`: close the session first, so that no fork inherits it.
     let saved = snapshot::save(&cluster, vec![source], None, true, dir).await;
     session.close();
     // A save that failed because the holder died says nothing about the next attempt.
@@ -397,7 +399,8 @@ fn is_refusal(error: &Error) -> bool {
         && !matches!(error.kind(), K::NotRunning | K::ConnectionLost | K::Connect)
 }
 
-/// The cache key of a provisioned root: a hash of what determines the root file system after a first boot.
+/// The cache key of a root disk that cloud-init has configured: a hash of what determines its content after a first
+/// boot.
 pub(super) fn root_key(
     Launch { paths, request, .. }: &Launch,
     PreparedLaunch { image, .. }: &PreparedLaunch,

@@ -1,4 +1,7 @@
 //! Rates this host for a set of VMs, so that a host pool can choose where to start them.
+//!
+//! A *golden snapshot* is a cached first boot. A host that has one for the VMs' configuration can restore them instead
+//! of booting them cold.
 
 use super::check;
 use crate::base::error::Result;
@@ -13,8 +16,9 @@ use crate::store::{place, record};
 /// would boot them cold. An error explains why they cannot run here.
 pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Result<HostOffer> {
     for name in names {
-        // A cluster's directory outlives its last VM until the holder has exited. Counting that would send a new VM
-        // here without any check of this host, even if its copy of the image is outdated.
+        // Look for members, not for the directory, which outlives the cluster's last VM until its holder process has
+        // exited. Counting that would send a new VM here without any check of this host, even if its copy of the image
+        // is outdated.
         let is_cluster = !record::members(&paths.cluster(name))?.is_empty();
         if is_cluster || place::cluster_of(paths, name)?.is_some() {
             return Ok(HostOffer::Has);

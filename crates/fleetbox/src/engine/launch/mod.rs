@@ -17,6 +17,9 @@
 //!
 //! The other entry points are `revert`, `destroy`, `probe` (for `fleetbox doctor`) and `host_suitability` (for host
 //! pools).
+//!
+//! The *holder* is the process that runs a cluster's VMMs and network. A *fork* is a VM created from a snapshot. A
+//! *warm start* forks a *golden snapshot*, which is a cached first boot. A *lean boot* skips systemd and cloud-init.
 
 pub(crate) mod additions;
 pub(crate) mod admission;

@@ -22,7 +22,8 @@ pub(super) struct StartPermit {
     cluster: ClusterPaths,
     _lock: Arc<Lock>,
     turn: Option<OwnedMutexGuard<Weak<Lock>>>,
-    /// The holder's status when the permit was taken, if a holder was running.
+    /// The status of the holder (the process that runs the cluster's VMs) when the permit was taken, if one was
+    /// running.
     pub holder: Option<HolderStatus>,
     /// The VM's record when the permit was taken, if the VM existed.
     pub known: Option<VmRecord>,

@@ -1,4 +1,5 @@
-//! Builds the `BootPlan` that the holder passes to a backend.
+//! Builds the `BootPlan`: everything that a backend needs to start a VM. It is sent to the holder, the process that
+//! runs the cluster's VMMs.
 //!
 //! `plan_start` first chooses between a direct kernel boot and firmware. Its result, a `PlannedStart`, does not depend
 //! on a VM's directory, so it can be used for snapshot keys and compatibility checks before the VM exists.
@@ -58,6 +59,7 @@ pub(super) fn plan_start(
     progress: &ProgressSink,
 ) -> Result<PlannedStart> {
     let (choice, boot) = match (source, spec.hardware.firmware) {
+        // The fake backend has no image to boot.
         (BootSource::Nothing, _) => (choice, Boot::Nothing),
         (_, Some(Firmware::Bios)) => (choice, Boot::Bios),
         (_, Some(_)) => with_firmware(choice, spec, "it was requested", progress)?,
@@ -121,13 +123,16 @@ fn firmware_for(choice: &Choice, spec: &VmSpec) -> Result<Boot> {
         .map(Boot::Firmware)
 }
 
-/// The arguments that the spec appends to the kernel command line. They are part of the golden snapshot's key.
+/// The arguments that the spec appends to the kernel command line. They are part of the cache key of the golden
+/// snapshot, the saved first boot that later starts restore.
 fn kernel_args(spec: &VmSpec) -> String {
-    // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`).
+    // With `ds=nocloud` alone, cloud-init runs its stage `init` before the network is up (`DataSourceNoCloud.py`). User
+    // data that runs in that stage may need the network.
     let needs_network = spec.user_data.read_stored().all().any(UserPart::runs_early);
     let network = if needs_network { " ds=nocloud;dsmode=net" } else { "" };
-    // A lean boot's init is a shell script on the seed, which is the second drive. The kernel passes everything after
-    // `--` to init, so that part must follow the caller's arguments.
+    // A lean boot skips systemd. Its init is a shell script on the seed (the drive that configures the guest), which is
+    // the second drive. The kernel passes everything after `--` to init, so that part must follow the caller's
+    // arguments.
     let (before, after) = if spec.kernel.lean {
         (" rw devtmpfs.mount=1 net.ifnames=0 random.trust_cpu=on", " init=/bin/sh -- /dev/vdb")
     } else {
@@ -144,7 +149,8 @@ impl PlannedStart {
     /// QEMU translates a library's code again for each address at which a process maps it. An emulated guest therefore
     /// boots without ASLR, and its seed turns ASLR on before anyone can log in.
     fn kernel_args(&self, spec: &VmSpec) -> String {
-        // Leave ASLR alone if the user has configured it, or if user data scripts could observe the difference.
+        // Leave ASLR alone if the user has configured it, or if user data scripts could observe the difference. "rand"
+        // matches arguments such as `norandmaps`.
         let runs_scripts = spec.user_data.has_scripts() && !spec.kernel.lean;
         let is_decided = spec.kernel.args.contains("rand") || env::without_aslr() || runs_scripts;
         let defers_aslr = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
@@ -174,6 +180,7 @@ impl PlannedStart {
     /// The VMM, VM and host that a snapshot of the recorded VM would depend on.
     pub(super) fn maker(&self, record: &VmRecord) -> Result<Maker> {
         let boot = self.shape(&record.spec)?;
+        // The result ignores the paths of the VM's own files, so any directory will do.
         maker::for_plan(&self.plan_with(record, &MemberPaths::at("/".into()), boot))
     }
 

@@ -1,4 +1,7 @@
 //! Resolves what a VM needs before it can be created or booted: its backend, image, kernel and source snapshot.
+//!
+//! A *fork* is a VM created from a snapshot. A *warm start* forks a *golden snapshot*, which is a cached first boot. A
+//! *lean boot* skips cloud-init, so it borrows the configured root disk of such a snapshot.
 
 use std::path::PathBuf;
 
@@ -82,6 +85,8 @@ pub(super) async fn prepare(
     };
     start.workaround = qemu_workaround(launch, &start.choice, spec, image_kernel).await;
     if let (Some(saved), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
+        // A fork boots from the saved disks instead of restoring the saved memory if the caller asks for that, or if
+        // this host cannot restore the memory and the caller allows the fallback.
         if *forking == Forking::Boot {
             saved.boots = true;
         } else if let Err(error) = saved.fit(&mut start) {
@@ -120,6 +125,7 @@ pub(super) async fn qemu_workaround(
 /// Makes a fork use the saved VM's spec, and rejects options that would change the VM itself.
 fn adopt_saved_spec(request: &mut StartRequest, saved: &SavedVm) -> Result<()> {
     let spec = &saved.member.record.spec;
+    // `given` lists the options that the caller has set explicitly.
     if !request.given.is_empty() && request.spec.machine() != spec.machine() {
         return Err(Error::new(
             ErrorKind::InvalidSpec,
@@ -149,7 +155,8 @@ async fn choose(
     // The request's requirements also apply to an existing VM, since each start may use a different backend.
     let mut needs = spec.needed();
     needs.extend(&request.spec.needs);
-    // Release 0d87953 made such VMs, and no other backend runs them.
+    // vz cannot lose unflushed writes, but release 0d87953 created vz VMs that ask for it. No other backend can run
+    // them, so the requirement is dropped.
     if wanted.recorded == Some(Backend::Vz) && spec.needed().contains(&Capability::DiskLoss) {
         needs.remove(&Capability::DiskLoss);
         progress.note("vz does not report flushes, so this disk loses no writes in a power cut");

@@ -1,5 +1,8 @@
 //! Lets `fleetbox doctor` test a holder and VMMs on this host. They run as in a real start, but without a guest, and in
 //! a temporary directory so that nothing is left behind.
+//!
+//! The *holder* is the process that runs a cluster's network and VMMs. It stays alive while a connection, or *hold*, is
+//! open.
 
 use tempfile::TempDir;
 
@@ -62,6 +65,7 @@ impl Probe {
         disk::create_for(&record, &member.disk())?;
         // With nothing to boot, QEMU runs its own BIOS, which shows whether it can find its data files.
         let mut boot = Boot::Nothing;
+        // cloud-hypervisor has no built-in firmware, so it gets a kernel that only idles.
         if choice.backend == Backend::CloudHypervisor {
             let kernel = member.dir().join("kernel");
             write_atomic(&kernel, &kernel::idle(spec.arch))?;

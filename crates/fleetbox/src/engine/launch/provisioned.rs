@@ -1,7 +1,8 @@
 //! Provides the root disk for a lean boot.
 //!
-//! A lean boot skips cloud-init, so it needs a disk on which cloud-init has already created the user and grown the file
-//! system. A golden snapshot's disk is exactly that. One such disk serves any kernel, vCPUs, memory and devices.
+//! A lean boot skips cloud-init, so it needs a *provisioned root*: a disk on which cloud-init has already created the
+//! user and grown the file system. The disk of a golden snapshot (a VM that was saved after its first full boot) is
+//! exactly that. One such disk serves any kernel, vCPUs, memory and devices.
 
 use super::context::Launch;
 use super::prepared::{PreparedLaunch, prepare};
@@ -107,6 +108,7 @@ async fn make_without_memory(stock: &Launch, prepared: &PreparedLaunch) -> Resul
     snapshot::save_disk(&launch.member(), &record, prepared.start.maker(&record)?, &dir).await?;
     destroy::destroy(&launch.cluster, &launch.client, &record.name).await?;
 
+    // `golden::find_with_same_root` finds the disk by this marker file.
     write_atomic(&dir.root_mark(&key), b"")?;
     // Open it before trimming the cache, since an open snapshot cannot be removed.
     let root = golden::open_usable(&dir, progress);

@@ -69,7 +69,8 @@ pub(super) fn boot_timeout(
     })
 }
 
-/// Waits for the guest's first console output. Returns true if none arrives in time.
+/// Waits for the guest's first console output. Returns true if none arrives in time. `hold` is a connection to the
+/// holder, the process that runs the VM, and reports VM exits.
 pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
     let mut backoff = timeouts::READY_POLL;
     let silence = if nested::host_is_virtual() { BOOT_SILENCE_NESTED } else { BOOT_SILENCE };
@@ -91,9 +92,10 @@ pub(super) async fn is_silent(hold: &mut Hold, console: &Path) -> Result<bool> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
     Login,
-    /// A login, or the agent's word that SSH is locked out. The guest of a snapshot may have been saved that way.
+    /// A login, or a report from the guest agent that SSH is locked out. The guest of a snapshot may have been saved
+    /// that way.
     LoginOrLockout,
-    /// A login, or the agent's word that the boot has ended.
+    /// A login, or a report from the guest agent that the boot has ended.
     LoginOrEndOfBoot,
     /// No further proof. The restored guest has just confirmed its new identity, and its login is either not needed or
     /// known to work.
@@ -102,6 +104,7 @@ pub(super) enum Readiness {
 
 impl Readiness {
     pub(super) fn of(request: &StartRequest, record: &VmRecord, is_restored: bool) -> Self {
+        // A warm start restores a snapshot that was only saved after its guest had accepted a login.
         let trusts_login = request.trusts_login || request.origin == Origin::Warm;
         match (request.via, is_restored) {
             _ if record.agent != AgentState::Running => Self::Login,
@@ -151,6 +154,7 @@ pub(super) async fn wait(
     };
     match outcome {
         Ok(()) => Ok(()),
+        // This is not a failed boot, so the console cannot explain it.
         Err(e) if e.kind() == ErrorKind::HostKeyMismatch => Err(e),
         Err(e) => {
             // The guest's last output may not have been read yet.
@@ -368,6 +372,7 @@ async fn watch_console(
         if let Some(refusal) =
             unpoisoned(refusal).as_ref().filter(|refusal| refusal.is_recent_refusal())
         {
+            // `shown` is a known cause of failure that has appeared on the console.
             let is_sure = refusal.kind == ErrorKind::Authentication || follower.shown().is_some();
             let idle_timeout = if is_sure { IDLE_TIMEOUT_REFUSED } else { IDLE_TIMEOUT };
             if follower.is_idle_for(idle_timeout) {

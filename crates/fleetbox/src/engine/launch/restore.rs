@@ -1,6 +1,7 @@
 //! Opens a VM in a snapshot, checks that this host can restore it, and provides a fork's files and new identity.
 //!
-//! The holder performs the restore itself, from the `Restore` parameters that are built here.
+//! A *fork* is a VM created from a snapshot. The holder, the process that runs the cluster's VMs, performs the restore
+//! itself, from the `Restore` parameters that are built here.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -83,8 +84,8 @@ impl SavedVm {
         })
     }
 
-    /// Like [`Self::check`], but gives the start the workaround with which the VM was saved. That is part of its hardware,
-    /// even if a new VM would get another.
+    /// Like [`Self::check`], but first gives the start the QEMU bug workaround with which the VM was saved. A
+    /// workaround changes the virtual hardware, so a fork must keep it, even if a new VM would get another.
     pub(super) fn fit(&self, start: &mut PlannedStart) -> Result<()> {
         let mut as_saved = start.clone();
         as_saved.workaround = start.workaround_of(&self.member.record, &self.member.maker)?;
@@ -192,6 +193,7 @@ impl SavedVm {
                 fellows: self.fellows.clone(),
                 has_first_helper: self.is_format_1,
             },
+            // Saved fixtures are still mounted. Otherwise the fork has new drives, which its guest must mount.
             mounts: if self.has_fixtures() {
                 Vec::new()
             } else {

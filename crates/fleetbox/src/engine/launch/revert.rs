@@ -43,10 +43,13 @@ pub(crate) async fn revert(
     launch.request.network = Some(launch.client.status().await?.network);
     let PreparedLaunch { mut start, .. } = prepare(&mut launch, Some(&record)).await?;
     let Launch { request, cluster, client, progress, .. } = &launch;
+    // `refusal` is the reason why the saved memory cannot be restored, if there is one.
     let mut refusal = saved.fit(&mut start).err();
 
+    // An outage makes the holder (the process that runs the VM) cut the power, but keep what it needs to boot it again.
     let outage = client.outage(&request.name, Outage::Off).await?;
-    // A failed restore makes the holder forget the outage, and it then ends the VM unless someone holds it.
+    // A failed restore makes the holder forget the outage, and it then ends the VM unless someone has a hold: an open
+    // connection that keeps the VM running.
     let _kept = client.hold(Some(&request.name)).await.map_err(client::lost)?;
     // The block catches early returns, so that the outage is ended before any error is reported.
     let booted = async {

@@ -1,4 +1,7 @@
 //! Starts a cluster's holder process: chooses the executable, spawns it, and completes the handshake.
+//!
+//! The *holder* runs the cluster's network and VMMs. It is normally another instance of the current executable, which a
+//! hook takes over before `main`. A *hold* is an open connection to it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,7 +41,8 @@ pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Resu
                     .hint("set FLEETBOX_HOLDER to a fleetbox executable")
                     .source(e)
             })?;
-    // The child is the warden, which lives as long as the holder. The thread reaps it if this process lives longer.
+    // The child is the warden, which starts the holder, waits for it, and cleans up if it is killed. The thread reaps
+    // the warden if this process lives longer.
     std::thread::Builder::new()
         .name("fleetbox-warden".into())
         .spawn(move || child.wait())

@@ -1,4 +1,7 @@
 //! Runs the steps of a start in order, and retries when a failed attempt has a fallback.
+//!
+//! A start *joins* a VM that is already running. A *warm start* restores a *golden snapshot*, which is a cached first
+//! boot, and falls back to a *cold boot*. The *permit* is the cluster lock, which excludes other starts.
 
 use std::sync::Arc;
 
@@ -46,10 +49,13 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     if let Some(holder) = launch.client.find().await? {
         // New members must use the same kind of network as the running cluster.
         launch.request.network = Some(holder.network);
+        // The holder is the process that runs the cluster. One from an older release cannot provide the NICs through
+        // which guest agents are reached.
         launch.has_old_holder = !holder.control_nics;
     }
     launch.admit().await?;
     let started = Box::pin(retry_until_up(&mut launch)).await;
+    // The marker is for starts that are interrupted, so it is also cleared after a failure.
     let ended = launch.undo_log.clear_unfinished(&launch.member(), started.is_ok());
     let (record, session, hold) = started?;
     ended?;
@@ -58,6 +64,7 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
         launch.client.act(&record.name, MemberAction::Detach).await.map_err(client::lost)?;
     }
     launch.progress.send(Progress::Ready);
+    // A caller on another host takes over this login by its number.
     let login = session::numbered::add(&session)?;
     Ok(Launched { record, timings: clock.finish(), detached, login, live: Some((session, hold)) })
 }
@@ -68,6 +75,7 @@ async fn retry_until_up(launch: &mut Launch) -> Result<(VmRecord, Session, Hold)
     loop {
         let AttemptFailure(error, at) = match boot_or_join(launch).await {
             Ok(running) => {
+                // Only a start that has joined a running VM does not know its accelerator.
                 let at = if running.accel.is_none() { FailedAt::Join } else { FailedAt::Other };
                 match finish::wait(launch, running, failed_restore.as_ref()).await {
                     Ok(up) => return Ok(up),
@@ -162,6 +170,7 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
         && launch.request.origin != Origin::Golden
         && launch.request.spec.kernel.lean
     {
+        // A lean boot skips cloud-init, so a new VM needs a root disk that a full boot has already configured.
         Box::pin(provisioned::provide(launch, &mut prepared)).await?;
     }
     if let Some(staged) = launch.staged.take().map(Arc::unwrap_or_clone) {

@@ -1,4 +1,7 @@
 //! The local engine's operations for the host itself.
+//!
+//! Callers on other hosts run the same operations through `fleetbox serve`. A `Leased` result comes with a *lease*,
+//! which keeps a resource reserved until the caller drops it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,4 +1,8 @@
 //! The local engine's operations for images.
+//!
+//! A *derived image* is built from a *recipe*, a list of steps that run in a VM. Each step's changes are stored as a
+//! *layer*, under a key. A *blob* is a file that a remote caller has uploaded. A *lease* keeps locks until the caller
+//! drops it.
 
 use std::path::PathBuf;
 
@@ -56,6 +60,7 @@ impl LocalEngine {
             images::import_image(&paths, file, &alias, arch, with_backing, &self.progress())
                 .await?;
         if let Some(blob) = &blob {
+            // The import is a copy, so the upload is no longer needed.
             blob::expire_soon(blob);
         }
         Ok(images::info(&paths, &image))

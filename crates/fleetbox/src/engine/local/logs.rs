@@ -46,8 +46,9 @@ impl LocalEngine {
         diagnose::report(&self.paths.member(&vm).console())
     }
 
-    /// Reports the stages of a reboot as progress events. Returns when the reboot has taken too long, and fails as
-    /// soon as it is clear that the guest will not come back.
+    /// Reports the stages of a reboot as progress events. Returns when the reboot has taken too long, and fails as soon
+    /// as it is clear that the guest will not come back. The caller cancels this once the guest is back. `is_reset`
+    /// means that the guest does not shut down first.
     pub(in crate::engine) async fn follow_reboot(&self, vm: VmId, is_reset: bool) -> Result<()> {
         let console = self.paths.member(&vm).console();
         let (record, session) = session::record_and_session(&self.paths, &vm, None)?;

@@ -34,7 +34,7 @@ impl LocalEngine {
         self.listeners.of(0)
     }
 
-    /// The holder of a cluster.
+    /// A client for the cluster's holder, the process that runs its VMs.
     pub(super) fn client(&self, cluster: &Name) -> Client {
         Client::new(self.paths.cluster(cluster).socket())
     }

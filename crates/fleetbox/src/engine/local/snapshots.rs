@@ -14,7 +14,8 @@ use crate::ssh::Session;
 use crate::store::optional;
 
 impl LocalEngine {
-    /// Saves VMs as a snapshot. A local caller passes its `sessions` to avoid new logins.
+    /// Saves VMs as a snapshot. A local caller passes its `sessions` to avoid new logins. `whole` means that the VMs
+    /// are all of their cluster's members.
     pub(in crate::engine) async fn save(
         &self,
         vms: Vec<VmId>,
@@ -25,7 +26,7 @@ impl LocalEngine {
         snapshot::save_named(&self.paths.open()?, &vms, &sessions, whole, &name).await
     }
 
-    /// Returns a fork to the state of its snapshot.
+    /// Returns a running VM to the snapshot that it was last saved as or created from.
     pub(in crate::engine) async fn revert(
         &self,
         request: StartRequest,
@@ -39,7 +40,7 @@ impl LocalEngine {
         snapshot::find(&self.paths.open()?, &name)
     }
 
-    /// Lists named and golden snapshots.
+    /// Lists the user's named snapshots, and the golden ones that fleetbox caches after a first boot.
     pub(in crate::engine) async fn snapshots(
         &self,
     ) -> Result<Vec<Result<(SnapshotId, SnapshotRecord)>>> {

@@ -1,4 +1,8 @@
 //! The local engine's operations for setups, breakpoints and crash tests.
+//!
+//! A *setup* is test preparation that runs once and is cached as a snapshot. Its *family* identifies the setup function
+//! and the VM options. A crash test records a workload's disk writes in a snapshot's directory, and then checks *crash
+//! states*: the disk contents that a power cut could leave. A *finding* is a saved failure.
 
 use serde_json::Value;
 
@@ -19,12 +23,14 @@ use crate::store::whole::{make_private_dir, write_json};
 use crate::store::{lock, optional};
 
 impl LocalEngine {
-    /// Marks a snapshot as temporary: after the lease it stays only if it contains a finding.
+    /// Marks a snapshot as temporary. Once the caller drops the returned lease, it stays only if it contains a finding.
     pub(in crate::engine) async fn claim_search(&self, name: Name) -> Result<Leased<()>> {
         Ok(Leased::new((), search::claim(&self.paths.open()?, &name)?))
     }
 
-    /// Records disk writes into a snapshot until the last mark. Sends an event once recording has begun.
+    /// Records disk writes into a snapshot's directory, until the workload signals its end with a last mark. Sends an
+    /// event once recording has begun. The workload has one recording for each `model`, and the recordings of
+    /// recoveries and faults have a `number` instead.
     pub(in crate::engine) async fn record_writes(
         &self,
         vm: VmId,
@@ -53,6 +59,7 @@ impl LocalEngine {
 
     /// Deletes a numbered recording.
     pub(in crate::engine) async fn forget_writes(&self, of: Name, number: u32) -> Result<()> {
+        // The model is ignored when there is a number.
         optional::remove_file(&self.paths.snapshot(&of).writes(CrashModel::Lazy, Some(number)))
     }
 
@@ -125,6 +132,7 @@ impl LocalEngine {
     /// Lets a test continue. Returns false if it is not at a breakpoint.
     pub(in crate::engine) async fn leave_breakpoint(&self, vm: VmId) -> Result<bool> {
         let path = self.paths.member(&vm).breakpoint();
+        // A waiting test has a shared lock on this file, and continues when the file is removed.
         let is_waiting = lock::is_shared(&path)?;
         if is_waiting {
             optional::remove_file(&path)?;

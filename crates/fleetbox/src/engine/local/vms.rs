@@ -35,8 +35,8 @@ impl LocalEngine {
         VmRecord::read(&self.paths.member(&vm))
     }
 
-    /// The builds that the VM got at its last start, and which of them were rebuilt since. With `loaded`, the modules are
-    /// limited to those names and to the added ones.
+    /// The kernel and module builds that the caller gave the VM at its last start, and which of them were rebuilt
+    /// since. If `loaded` is set, only the modules with those names and the ones that the caller added are returned.
     pub(in crate::engine) async fn given_code(
         &self,
         vm: VmId,
@@ -50,6 +50,7 @@ impl LocalEngine {
             if let Some(loaded) = loaded {
                 code.modules.retain(|it| it.is_added || loaded.contains(&it.build.name));
             }
+            // The originals of uploaded files are on another host, so a rebuild cannot be seen from here.
             if !code.was_uploaded {
                 stage::note_rebuilds(&paths, &mut code, record.spec.arch, cancel);
             }
@@ -73,7 +74,8 @@ impl LocalEngine {
         lookup::cluster_of(&self.paths.open()?, &names)
     }
 
-    /// Creates, boots or joins a VM. The lease keeps it running until the caller has taken it over.
+    /// Creates and boots a VM, or joins one that is running. The result keeps it running until the caller has taken it
+    /// over.
     pub(in crate::engine) async fn start(&self, request: StartRequest) -> Result<Leased<Launched>> {
         let launched = start::start(&self.paths.open()?, request, self.progress()).await?;
         Ok(Leased::new(launched, ()))
@@ -88,7 +90,8 @@ impl LocalEngine {
         Ok(Leased::new(launched, ()))
     }
 
-    /// Does the work that all such starts share, and returns the key of their golden snapshot.
+    /// Does the work that all starts with this request share, such as fetching the image. Returns the cache key of
+    /// their golden snapshot, the saved first boot that they restore.
     pub(in crate::engine) async fn make_ready(&self, request: StartRequest) -> Result<String> {
         start::make_ready(&self.paths.open()?, request, self.progress()).await
     }
@@ -106,6 +109,7 @@ impl LocalEngine {
 
     /// Keeps the disk of a VM whose start failed. Stopping the VM would otherwise delete it.
     pub(in crate::engine) async fn keep_disk(&self, vm: VmId) -> Result<()> {
+        // The cleanup deletes a stopped VM that still has this marker file.
         optional::remove_file(&self.paths.member(&vm).unfinished())
     }
 

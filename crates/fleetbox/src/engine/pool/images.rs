@@ -27,6 +27,7 @@ impl HostPool {
                 .iter_mut()
                 .find(|known| known.reference == image.reference && known.arch == image.arch)
             {
+                // `Available` means that the image is published, but that host has not downloaded it.
                 Some(known) if known.state == ImageState::Available => *known = image,
                 Some(_) => {}
                 None => merged.push(image),
@@ -45,6 +46,7 @@ impl HostPool {
         let engines = self.answering().await?;
         let (first, others) = engines.split_first().ok_or_else(|| no_pod_fits(&self.members[0]))?;
         let image = Box::pin(make(first.clone())).await?;
+        // Hosts that did not answer have missed this build too.
         let mut outdated = self.missing_from(&engines);
         let mut current = vec![first];
         for engine in others {
@@ -105,6 +107,7 @@ impl HostPool {
     }
 }
 
+/// The file in the caller's state directory whose existence means that this host has an outdated copy of the image.
 fn outdated_note(host: &str, image: &str) -> Result<PathBuf> {
     caller::shared_file("outdated", &format!("{image} {host}"))
 }
@@ -119,6 +122,7 @@ fn mark_current(engine: &Engine, image: &str) -> Result<()> {
     outdated_notes(engine, image)?.iter().try_for_each(|note| optional::remove_file(note))
 }
 
+/// Fails if the host has missed the last update of the image.
 pub(super) fn check_current(engine: &Engine, image: &str) -> Result<()> {
     if !outdated_notes(engine, image)?.iter().any(|note| note.exists()) {
         return Ok(());

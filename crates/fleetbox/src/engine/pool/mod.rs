@@ -1,7 +1,8 @@
 //! [`HostPool`]: the hosts of one `FLEETBOX_HOST`. A single host, local or remote, is a pool of one.
 //!
-//! A pool is not an engine. It returns one (`place`, [`HostPool::locate`]), or a result from each ([`HostPool::gather`],
-//! `images`). No service coordinates callers: each decides by itself, from what the hosts tell it.
+//! An *engine* manages the VMs of one host. A pool either chooses one engine (`place`, [`HostPool::locate`]), or
+//! collects a result from each ([`HostPool::gather`], `images`). No service coordinates callers: each decides by
+//! itself, from what the hosts tell it.
 
 mod images;
 mod place;
@@ -24,13 +25,14 @@ use crate::model::check::{Check, Requirement, Verdict};
 use crate::model::spec::Name;
 use crate::store::paths::Paths;
 
-/// It is cheap to clone, and never empty.
+/// The hosts that a caller may use. It is cheap to clone, and never empty.
 #[derive(Clone)]
 pub(crate) struct HostPool {
     members: Arc<[PoolMember]>,
     progress: ProgressSink,
 }
 
+/// One address in the list: a single host, or a group of Kubernetes pods, each of which is a host.
 enum PoolMember {
     Single(Engine),
     Pods(Arc<PodGroup>),
@@ -69,7 +71,7 @@ impl HostPool {
         }
     }
 
-    /// Nothing is connected yet.
+    /// Parses a list of addresses, without connecting to any of them.
     pub(crate) fn parse(list: &str) -> Result<Self> {
         let members = HostAddress::parse_list(list)?.into_iter().map(|address| match address {
             HostAddress::Single { text, route } => {
@@ -100,7 +102,8 @@ impl HostPool {
             .ok_or_else(|| only_local(action, &self.members[0]))
     }
 
-    /// Succeeds if any host answers.
+    /// Succeeds if any host answers. Here and below, the last argument of `survey` says which answers are useful enough
+    /// to shorten the wait for the other hosts.
     pub(crate) async fn connect(&self) -> Result<()> {
         let survey = self
             .survey(SurveyScope::Usable, |host| async move { host.engine.greet().await }, |()| true)
@@ -130,6 +133,7 @@ impl HostPool {
         name: &Name,
         ask: fn(&Engine, Name) -> BoxFuture<'_, Result<T>>,
     ) -> Result<OnHost<T>> {
+        // An error about the name is an answer from that host. Any other error means that the host could not be asked.
         let ask = |host: PoolHost| async move {
             match ask(&host.engine, name.clone()).await {
                 Err(error) if !is_about_the_name(&error) => Err(error),
@@ -138,6 +142,7 @@ impl HostPool {
         };
         let HostSurvey { answers, failures } =
             self.survey(SurveyScope::Existing, ask, Result::is_ok).await;
+        // A host with a damaged record still has the name, so its error is returned below.
         let is_absent = |answer: &OnHost<Result<T>>| {
             answer.value.as_ref().is_err_and(|e| e.kind() == ErrorKind::NotFound)
         };
@@ -178,6 +183,7 @@ impl HostPool {
         checks
     }
 
+    /// Tells the user about the hosts that failed, and only returns an error if no host has answered.
     fn accept_partial<T>(&self, mut survey: HostSurvey<T>) -> Result<HostSurvey<T>> {
         if survey.answers.is_empty() && !survey.failures.is_empty() {
             self.report_skipped(&survey.failures[1..]);

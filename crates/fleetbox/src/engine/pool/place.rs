@@ -1,4 +1,7 @@
 //! Chooses the host for VMs that belong together.
+//!
+//! A host is a machine or a Kubernetes pod, and pods can be created on demand. A host that has the VMs' *golden
+//! snapshot*, a cached first boot, starts them faster.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -64,7 +67,8 @@ impl HostPool {
         Box::pin(self.choose(StartNeeds::new(names, requests, requirements)))
     }
 
-    /// The other hosts that suit these VMs. `hosts_max` includes the first one.
+    /// The other hosts that suit these VMs. `hosts_max` includes the first one. With `adds_pods`, pods are created
+    /// until there are that many hosts.
     pub(crate) async fn further_hosts(
         &self,
         first: Engine,
@@ -83,6 +87,7 @@ impl HostPool {
         for member in &*self.members {
             let PoolMember::Pods(group) = member else { continue };
             while adds_pods && hosts.len() + 1 < hosts_max {
+                // `true`: the first host is a fallback, so do not wait for quota.
                 let pod = group.another(needs.demand, &tried, true, &self.progress).await;
                 let Ok(Some(pod)) = pod.map_err(|error| self.report_skipped(&[error])) else {
                     break;
@@ -100,6 +105,7 @@ impl HostPool {
         self.survey(scope, |host| needs.assess(host), |fit| fit.is_suitable()).await
     }
 
+    /// Implements [`Self::place`].
     async fn choose(&self, needs: StartNeeds<'_>) -> Result<Engine> {
         if let Some(engine) = self.single() {
             return Ok(engine);
@@ -115,6 +121,7 @@ impl HostPool {
         }
 
         let mut passed = PassedHosts { hosts: Vec::new(), failures: survey.failures };
+        // The numbers refer to the list at `place`. This is 1, then come 2 and 3, and `last_resort` covers 4 to 6.
         let mut chosen = owners.pop().map(|owner| owner.engine);
         if chosen.is_none() {
             chosen = needs.first_with_room(others, &mut passed).await;
@@ -132,18 +139,20 @@ impl HostPool {
         chosen
     }
 
+    /// Tries further pods of the group, creating them if necessary, until one has room or the group allows no more.
     async fn in_new_pod(
         &self,
         group: &Arc<PodGroup>,
         needs: &StartNeeds<'_>,
         passed: &mut PassedHosts,
     ) -> Result<Option<Engine>> {
-        // The survey has already reported a cluster that does not answer.
+        // The survey has already reported a Kubernetes cluster that does not answer.
         if !group.has_answered() {
             return Ok(None);
         }
         let mut tried: Vec<_> = passed.hosts.iter().map(|host| host.engine.clone()).collect();
         while !passed.has_unsuitable_pod(group) {
+            // If the start could wait for memory on another host, it does not wait for the namespace's quota.
             let has_fallback = passed.hosts.iter().any(|host| host.value.is_suitable());
             let Some(pod) =
                 group.another(needs.demand, &tried, has_fallback, &self.progress).await?
@@ -177,10 +186,11 @@ impl<'a> StartNeeds<'a> {
         Self { names, requests, requirements, demand: PodDemand::of(requests) }
     }
 
+    /// Rates one host. A host that already has the VMs is not checked further, because they can only run there.
     async fn assess(&self, host: PoolHost) -> Result<HostFit> {
         let engine = &host.engine;
         if host.capacity_mib.is_none_or(|capacity| capacity < self.demand.memory_mib) {
-            // VMs that already exist keep their own size.
+            // The host takes no new VMs of this size, but it may already have them. Existing VMs keep their own size.
             let has_them = !self.names.is_empty()
                 && engine.offer(self.names.to_vec(), Vec::new()).await? == HostOffer::Has;
             return Ok(if has_them { HostFit::Offers(HostOffer::Has) } else { HostFit::Closed });
@@ -196,13 +206,16 @@ impl<'a> StartNeeds<'a> {
         let mut checked = BTreeSet::new();
         for request in self.requests {
             let image = &request.spec.image;
-            // Only the caller can tell its own file from a name such as `app-1.2`.
+            // An image file of the caller is uploaded, so the host need not have it. Only the caller can tell such a
+            // file from a name such as `app-1.2`.
             if send::is_path(&request.named.image) || !checked.insert(image) {
                 continue;
             }
             if let Err(error) = engine.check_image(image.clone(), request.spec.arch).await {
+                // The greater fit is the worse one.
                 return Ok(fit.max(fit_of_refusal(error)?));
             }
+            // A host that has missed a rebuild of the image would run old code.
             check_current(engine, image)?;
         }
         Ok(fit)
@@ -214,7 +227,8 @@ impl<'a> StartNeeds<'a> {
         mut hosts: Vec<OnHost<HostFit>>,
         passed: &mut PassedHosts,
     ) -> Option<Engine> {
-        // Callers that start the same name must agree on the order. All others should spread out.
+        // Equally good hosts are ordered by a salted hash. Callers that start the same name must agree on the order, so
+        // that they choose the same host. All others should spread out.
         let salt = self
             .names
             .first()
@@ -272,12 +286,14 @@ fn fit_of_refusal(error: Error) -> Result<HostFit> {
 }
 
 impl PassedHosts {
-    /// A further pod of that group would lack the same.
+    /// Whether a pod of this group was unsuitable. A further pod would lack the same image or requirement.
     fn has_unsuitable_pod(&self, group: &PodGroup) -> bool {
         let unsuitable = self.hosts.iter().filter(|host| !host.value.is_suitable());
         unsuitable.filter_map(|host| host.engine.link()?.route.pod()).any(|pod| group.owns(pod))
     }
 
+    /// Chooses when no host has room. An unsuitable host is only returned if none has failed, because its refusal may
+    /// skip a test that could have run on the failed one.
     fn last_resort(&mut self, first: &PoolMember) -> Result<Engine> {
         match self.hosts.iter().min_by_key(|host| host.value) {
             Some(best) if best.value.is_suitable() || self.failures.is_empty() => {

@@ -24,7 +24,7 @@ const SILENCE_POLL: Duration = Duration::from_millis(100);
 pub(super) enum SurveyScope {
     /// All that may contain VMs.
     Existing,
-    /// The same. If the pods of a volume must be started, they are sized for this demand.
+    /// The same. Pods with a persistent volume are started in order to be asked, and are then sized for this demand.
     ForStart(PodDemand),
     /// All that take new VMs. One is created if there is none.
     Usable,
@@ -37,7 +37,8 @@ pub(super) struct HostSurvey<T> {
 }
 
 impl HostPool {
-    /// An answer that `is_useful` shortens the wait for the remaining hosts.
+    /// Runs `ask` on all hosts concurrently. The wait is unlimited until one host has answered. Then the others get a
+    /// limit, which is shorter if `is_useful` accepts the answer.
     pub(super) async fn survey<T, F: Future<Output = Result<T>>>(
         &self,
         scope: SurveyScope,
@@ -49,6 +50,7 @@ impl HostPool {
         let ask = &ask;
         let ask_host = |host: PoolHost| async move {
             let engine = host.engine.clone();
+            // Only a remote host can be silent, and the only host of a pool is never given up on.
             let value = match engine.link().filter(|_| has_choice) {
                 Some(link) => patience.bound(ask(host), link, || link.silent_for()).await?,
                 None => ask(host).await?,
@@ -74,6 +76,7 @@ impl HostPool {
         survey
     }
 
+    /// The hosts behind one address: the host itself, or the pods that `scope` selects.
     async fn hosts_of(
         &self,
         member: &PoolMember,
@@ -95,6 +98,7 @@ impl HostPool {
         if matches!(scope, SurveyScope::Usable) {
             pods.retain(|pod| pod.capacity_mib.is_some());
             if pods.is_empty() {
+                // No pod has been tried and there is no fallback, so this waits for quota if necessary.
                 let pod = group.another(demand, &[], false, &self.progress).await?;
                 pods.push(pod.ok_or_else(|| no_pod_fits(member))?);
             }
@@ -153,7 +157,8 @@ impl HostPatience {
     ) -> Result<T> {
         let given_up = async {
             while silent_for() < *unpoisoned(&self.limit) {
-                // The caller may be blocking without a runtime.
+                // The caller may be blocking without a runtime, so the timer runs on the thread that drives the
+                // connections.
                 on_link(async {
                     tokio::time::sleep(SILENCE_POLL).await;
                     Ok(())

@@ -26,6 +26,7 @@ impl LinkActivity {
         BusyLink(self)
     }
 
+    /// The time since the clock was last restarted. It is zero during a busy wait, and starts again when that ends.
     pub(in crate::engine) fn silent_for(&self) -> Duration {
         if self.busy_count.load(Ordering::SeqCst) > 0 {
             return Duration::ZERO;

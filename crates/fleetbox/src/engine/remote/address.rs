@@ -30,7 +30,7 @@ impl HostAddress {
             .collect()
     }
 
-    /// The error is a hint.
+    /// Parses one address. The error is a hint that tells the user the correct syntax.
     fn parse(text: &str) -> Result<Self, String> {
         let route = if text.starts_with("k8s://") {
             return Ok(Self::Pods(PodAddress::parse(text)?.into()));

@@ -1,4 +1,5 @@
-//! What all links share in the calling process: its exit, its notices to the user, and its own state directory.
+//! What all *links* (connections to remote hosts) share in the calling process: its exit, its notices to the user, and
+//! its own state directory.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,8 +24,9 @@ static EXITING: LazyLock<watch::Sender<bool>> = LazyLock::new(|| {
     watch::Sender::new(false)
 });
 
-/// Delays the exit of the process, by at most a second, until it is dropped. This gives a link time to say farewell, without
-/// which its host would keep the VMs for the grace time. It also lets a prompt restore the terminal.
+/// Delays the exit of the process, by at most a second, until it is dropped. This gives a link time to tell its host
+/// that it is leaving. The host would otherwise keep the VMs running while it waits for a reconnection. It also lets a
+/// login prompt restore the terminal.
 pub(super) struct ExitWatch(watch::Receiver<bool>);
 
 impl ExitWatch {
@@ -42,8 +44,9 @@ impl ExitWatch {
     }
 }
 
+/// Runs at exit. It cancels the watched work, and waits until every `ExitWatch` has been dropped.
 fn announce_exit() {
-    // This thread has lost its thread-local values, which waking a task may need.
+    // The exiting thread has lost its thread-local values, which waking a task may need. So a new thread does this.
     let announced = std::thread::spawn(|| {
         EXITING.send_replace(true);
         transport::runtime().block_on(async {

@@ -1,4 +1,8 @@
 //! Starts the transports of a link: the first one, and replacements for one that is lost.
+//!
+//! A *link* is the caller's connection to the engine (`fleetbox serve`) on a remote host. A *transport* is the child
+//! process that carries it, such as ssh or kubectl. The engine keeps the session for a *grace time* after a transport
+//! is lost, so a new transport can resume it.
 
 use std::time::SystemTime;
 
@@ -32,11 +36,13 @@ impl HostLink {
         hello: SessionHello,
         progress: &ProgressSink,
     ) -> Result<GreetedTransport> {
+        // `false`: no earlier transport has stalled.
         let dial = || self.dial(hello, false);
         match &self.route {
             HostRoute::Shell(_) => dial().await,
             HostRoute::Ssh(route) => {
-                // Without a usable state directory, this caller just does not take turns.
+                // Of the local callers that contact a new host together, one goes first and installs the binary. The
+                // lock is in the state directory. If that is unusable, this caller just does not take turns.
                 let _lead = route.first_contact(&self.activity).await;
                 let dial = || async {
                     let transport = dial().await?;
@@ -71,6 +77,8 @@ impl HostLink {
         }
     }
 
+    /// Starts one transport, and exchanges greetings. `after_stall` means that the previous transport went silent, so
+    /// its SSH connection must not be shared.
     async fn dial(&self, hello: SessionHello, after_stall: bool) -> Result<GreetedTransport> {
         let command = self.route.command(after_stall).await?;
         terminal::attend(&command, &self.activity, |mut child, mut pipes| async move {
@@ -95,9 +103,11 @@ impl HostLink {
     ) -> Result<()> {
         let mut outage: Option<TransportOutage> = None;
         loop {
+            // The closure runs once the engine has resumed the session, which ends the outage.
             let carried = stream.carry(transport.pipes, hello, || outage = None).await;
             let Err(loss) = carried else {
-                // A farewell in reply to an attempt to resume means that the session is gone.
+                // One side has ended the stream on purpose. If that is the reply to an attempt to resume, the session
+                // is gone.
                 let why = "the engine has exited, and the VMs bound to this process have stopped";
                 return outage.map_or(Ok(()), |outage| Err(outage.cause.because(why)));
             };
@@ -106,6 +116,7 @@ impl HostLink {
             let cause = self.check_resumable(error).await?;
             log::warn!("reconnecting to {self}: {}", cause.line());
             let deadline = tokio::time::Instant::now() + hello.grace;
+            // A transport that is lost before it has resumed continues the same outage, with the original deadline.
             let current = outage.take().unwrap_or(TransportOutage { cause, deadline });
 
             hello.resumes = true;

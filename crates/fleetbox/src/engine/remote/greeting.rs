@@ -69,6 +69,7 @@ fn check(received: &[u8], expected: &str) -> Result<()> {
     if received == expected.as_bytes() {
         return Ok(());
     }
+    // An empty or truncated greeting is a lost connection, not another build.
     if expected.as_bytes().starts_with(received) {
         return Err(Error::new(
             ErrorKind::HostUnreachable,

@@ -3,6 +3,9 @@
 //! A process has one [`HostLink`] for each host. It connects at the first request, and a task on the link thread then
 //! drives the connection. `dial` repairs brief outages without the streams noticing. If the connection is lost for
 //! good, its open streams fail, and the next request connects again.
+//!
+//! A *transport* is the child process that carries the connection, such as ssh or kubectl. The *link thread* is a
+//! background thread with the runtime for all links.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -107,8 +110,8 @@ impl HostLink {
         }
     }
 
-    /// Runs an operation. The stream becomes the lease, because the engine holds the operation's locks until it is
-    /// closed.
+    /// Runs an operation. The engine holds the operation's locks until the stream is closed, so the stream is returned
+    /// as the lease: the guard that the caller drops to release them.
     pub(in crate::engine) async fn call<T: DeserializeOwned>(
         self: &Arc<Self>,
         call: &impl Serialize,
@@ -261,8 +264,8 @@ impl HostLink {
         drop(progress);
 
         // Two layers run side by side: HTTP/2 on top of the resumable stream, and `carry` below it. When the process
-        // exits, only HTTP/2 is cancelled. `carry` then sees its stream close and sends the farewell, while `exit`
-        // delays the exit.
+        // exits, only HTTP/2 is cancelled. `carry` then sees its stream close and tells the engine that the session is
+        // over, while `exit` delays the exit.
         let (resumable, stream) = Resumable::new();
         let mut exit = caller::ExitWatch::new();
         let http2 =

@@ -1,8 +1,8 @@
 //! Runs commands in a guest on a remote host.
 //!
 //! The caller does not speak SSH itself. The host's engine logs in to the guest, and takes whole commands, in the
-//! protocol of a [keeper](crate::ssh::kept). That saves round trips, and lets the caller reuse the login from the VM's
-//! start.
+//! protocol of a [keeper](crate::ssh::kept): a process that stays logged in and runs commands for others. That saves
+//! round trips, and lets the caller reuse the login from the VM's start.
 //!
 //! A login is identified by a random number, and lasts as long as the caller keeps a `login` stream open. Each command
 //! uses a separate `command` stream, which names the login.

@@ -12,6 +12,8 @@
 //! To run an operation, a [`RemoteEngine`] first uploads any files that it names (`send`), and then opens a stream on
 //! its `link`. On the host, `stdio` is the process `fleetbox serve`. It passes the byte stream to `serve`, which runs
 //! the operation on a local engine and writes the progress events and the answer back.
+//!
+//! A *holder* is the process that runs one cluster's VMs, and a *blob* is an uploaded file.
 
 pub(super) mod activity;
 pub(super) mod address;
@@ -93,6 +95,7 @@ impl RemoteEngine {
         call: EngineCall,
     ) -> Result<Leased<T>> {
         let Leased { value: answer, lease } = self.link.call(&call, &self.listeners).await?;
+        // The answer's own lease is not serialized, so it arrives empty and is replaced.
         Ok(Leased { lease, ..answer })
     }
 

@@ -118,8 +118,9 @@ async fn forward(
     let client = relay::client(&link, &vm.cluster);
     let key = (vm.name.clone(), target);
 
-    // Subscribe to the holder's events before checking the VM, so that a stop in between is not missed. A failure is
-    // only reported further down: if there is no holder, the right error is that the VM is not running.
+    // Subscribe to the events of the holder (the process that runs the cluster's VMs) before checking the VM, so that a
+    // stop in between is not missed. A failure is only reported further down: if there is no holder, the right error is
+    // that the VM is not running.
     let hold = client.hold(None).await;
     if client.find().await?.is_none_or(|status| status.running(&vm.name).is_none()) {
         return Err(Error::not_running(vm.name.as_str()));

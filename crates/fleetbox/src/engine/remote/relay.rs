@@ -1,4 +1,4 @@
-//! Lets a caller talk to a holder on a remote host as if the holder were local.
+//! Lets a caller talk to a *holder*, the process that runs a cluster's VMs, on a remote host as if it were local.
 //!
 //! ```text
 //! Client ═ Unix socket ═► act_as_holder ═ `holder` stream ═► serve ═ Unix socket ═► holder
@@ -77,7 +77,8 @@ async fn act_as_holder(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames)
     loop {
         let part = tokio::select! {
             part = reader.next() => link.explain_failure(part).await?,
-            // Closing the connection is how a client releases a hold, so pass that on. The holder may still reply.
+            // A client closes the connection to release what it was keeping alive, such as a VM, so pass that on. The
+            // holder may still reply.
             received = frames.receive::<()>(), if client_is_open => {
                 client_is_open = matches!(received, Ok(Some(())));
                 if !client_is_open {

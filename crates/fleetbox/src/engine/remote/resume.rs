@@ -20,6 +20,9 @@
 //! 3. Both send their remaining records again.
 //!
 //! Every byte is therefore delivered once, and no operation needs to be repeatable.
+//!
+//! A *transport* is the pipe to the other side, such as an ssh process. The *multiplexer* is the HTTP/2 connection that
+//! runs on top of this stream.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -127,6 +130,8 @@ impl Resumable {
         let Self { upper, ledger, undelivered } = self;
         let (input, mut output) = tokio::io::split(transport);
         let mut input = tokio::io::BufReader::new(input);
+        // Exchange heartbeats. The peer's one acknowledges what it has received, so only the rest is sent again. A
+        // farewell in its place means that the session is gone.
         if hello.resumes {
             within_limit(hello.grace, output.write_all(&ledger.header(HEARTBEAT))).await?;
             if ledger.read_header(&mut input, hello.grace).await? != HEARTBEAT {

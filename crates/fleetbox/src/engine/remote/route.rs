@@ -1,4 +1,4 @@
-//! The ways to reach an engine.
+//! The ways to reach the engine (`fleetbox serve`) on a remote host: a shell command, ssh, or kubectl.
 
 use tokio::process::Command;
 
@@ -14,7 +14,8 @@ pub(in crate::engine) enum HostRoute {
 }
 
 impl HostRoute {
-    /// The transport's command. After a stall it must not share a connection with the previous transport.
+    /// The command whose standard input and output lead to the engine. `after_stall` means that the previous command
+    /// went silent, so the new one must not share its connection.
     pub(super) async fn command(&self, after_stall: bool) -> Result<Command> {
         match self {
             Self::Shell(line) => {
@@ -27,6 +28,8 @@ impl HostRoute {
         }
     }
 
+    /// The first line to send. The current greeting only works with the same build. Every build also answers the
+    /// released one, which is enough to list and remove the VMs in another build's pod.
     pub(super) fn greeting(&self) -> &'static str {
         match self {
             Self::Pod(pod) if pod.is_other_build => greeting::RELEASED,

@@ -1,4 +1,5 @@
-//! Uploads the local files that a request names to a remote engine, as blobs (see `blob`).
+//! Uploads the local files that a request names to a remote engine, which stores each as a *blob* named after its
+//! digest.
 //!
 //! The host is not trusted, and must not be able to choose which files it receives. So only paths from a `FromCaller`
 //! may be passed in: a path in a record or a spec may have come from the host.
@@ -40,10 +41,13 @@ impl RemoteEngine {
         let sent = Box::pin(self.send_all(&mut request)).await;
         let label = request.label.as_ref().unwrap_or(&request.name);
         let sent = sent.map_err(|e| e.vm(label.as_str()))?;
+        // If a host pool has reserved memory on this host, the first start takes that reservation over.
         let claim = unpoisoned(&self.claim).take();
         Ok(StartRequest { sent: Some(sent), claim, ..request })
     }
 
+    /// Lends the caller's ports to the host, and uploads its fixtures, kernel, disks and image. The spec's image names
+    /// are replaced by their names on the host.
     async fn send_all(&self, request: &mut StartRequest) -> Result<SentFiles> {
         let link = &self.link;
         let spec = &mut request.spec;
@@ -79,6 +83,7 @@ impl RemoteEngine {
             if has_files(&request.named) {
                 named.insert(request.name.clone(), request.named.clone());
             } else if !request.given.is_empty() {
+                // The caller has set options, but no files, so the remembered ones no longer apply.
                 named.remove(&request.name);
             }
             named.get(&request.name).cloned()
@@ -98,6 +103,8 @@ impl RemoteEngine {
                 drives.push(id.digest);
             }
 
+            // `early` is the modules for the initramfs, `code` identifies the builds for the health check, and `added`
+            // is the modules that the caller adds to the kernel's own.
             if staged.early.is_some() {
                 let path = packed.path().join("early.json");
                 write_json(&path, &staged.early)?;

@@ -20,7 +20,8 @@ const EVENTS_MAX: usize = 16 << 10;
 
 /// Serves one caller. `allows` filters the engine operations, which only the fuzzer needs.
 ///
-/// When the byte stream ends, all operations are cancelled and all holds released, just as if a local caller had died.
+/// When the byte stream ends, all operations are cancelled and the VMs that the caller kept running are released, just
+/// as if a local caller had died.
 pub(super) async fn serve(
     io: impl AsyncRead + AsyncWrite + Unpin,
     paths: Paths,
@@ -132,7 +133,7 @@ async fn call(
 
     let answer = result?;
     writer.data(&answer.value).await?;
-    // `answer` owns the lease, so the operation's locks are held until the caller ends the stream.
+    // `answer` owns the locks that the operation took, so they are held until the caller ends the stream.
     reader.ended().await;
     Ok(())
 }

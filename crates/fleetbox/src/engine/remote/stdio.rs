@@ -1,7 +1,7 @@
 //! The process `fleetbox serve`, which serves one caller on its standard input and output.
 //!
-//! A caller's *session* can outlive its transport (see `resume`), but a reconnecting caller always starts a new
-//! `fleetbox serve`. So the first process listens on a Unix socket that is named after the session. A later process
+//! A caller's *session* can outlive its transport, such as an ssh connection, but a reconnecting caller always starts a
+//! new `fleetbox serve`. So the first process listens on a Unix socket that is named after the session. A later process
 //! connects to that socket, and only relays bytes between the caller and the first process.
 //!
 //! This file also has [`until_idle`], which keeps a Kubernetes pod alive while it is in use.
@@ -110,7 +110,8 @@ async fn rejoin(
 
 /// Carries the session's stream over the first transport, and then over each one that replaces it.
 ///
-/// Returns when one side says farewell, or when the caller has not come back in time after a loss.
+/// Returns when one side says farewell, which ends the session on purpose, or when the caller has not come back in time
+/// after a loss.
 async fn carry_session(
     mut stream: Resumable,
     first_transport: impl AsyncRead + AsyncWrite,
@@ -168,8 +169,8 @@ pub async fn until_idle(idle: Duration) -> Result<()> {
     make_private_dir(&paths.keepers())?;
     let poll_interval = (idle / 4).min(Duration::from_secs(5));
 
-    // Each caller has a socket in `keepers`. A caller that came and went between two polls still shows in the
-    // directory's modification time.
+    // Each caller's session has a socket in the `keepers` directory. A caller that came and went between two polls
+    // still shows in the directory's modification time.
     while last_busy.elapsed() < idle || !optional::is_older(&paths.keepers(), idle) {
         tokio::time::sleep(poll_interval).await;
         // The leftovers of killed processes would otherwise count as callers or VMs.

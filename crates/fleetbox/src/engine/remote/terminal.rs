@@ -1,4 +1,4 @@
-//! Lets logins run in parallel, but prompt one at a time.
+//! Lets logins to remote hosts run in parallel, but prompt one at a time.
 //!
 //! ssh and kubectl's credential plugins prompt on `/dev/tty`. If two do so at once, the first to finish turns echo back on, and
 //! the second passphrase is shown. Running all logins in turn would make each wait for any silent host.
@@ -29,6 +29,7 @@ pub(super) async fn attend<T, F: Future<Output = Result<T>>>(
     log_in: impl Fn(TransportChild, TransportPipes) -> F,
 ) -> Result<T> {
     let attempts = async {
+        // A host that has prompted before goes straight to the foreground.
         if !activity.needs_terminal() {
             let (child, pipes) = TransportChild::start(in_background(command))?;
             let pid = child.pid();

@@ -65,8 +65,8 @@ impl TransportChild {
         Pid::from_raw(self.child.id()?.try_into().ok()?)
     }
 
-    /// From now on, dropping the child does not kill it, because it may still have to deliver the caller's farewell
-    /// (see `resume`). It exits by itself when its input ends.
+    /// From now on, dropping the child does not kill it, because it may still have to deliver the caller's last
+    /// message, which ends the session. It exits by itself when its input ends.
     pub(super) fn mark_established(&mut self) {
         self.is_established = true;
     }

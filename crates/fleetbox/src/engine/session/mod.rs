@@ -1,7 +1,8 @@
 //! Creates the `Session` through which commands reach a VM on this host, over SSH or through the guest agent.
 //!
-//! The `ssh` layer knows nothing about holders or the state directory. This file supplies what it needs: the keys, and
-//! the *dial* functions that ask the holder for a connection into the cluster's network. A session calls them lazily.
+//! The `ssh` layer knows nothing about the state directory or about holders, the processes that run clusters. This file
+//! supplies what it needs: the keys, and the *dial* functions that ask the holder for a connection into the cluster's
+//! network. A session calls them lazily.
 //!
 //! Before each dial, `host_sleep` corrects the guest's clock if the host was suspended. While a command runs, `panic`
 //! lets the session detect a kernel panic. `numbered` lets a caller on another host refer to a session.

@@ -3,6 +3,8 @@
 //! Without this, every start would try the golden snapshot again, fail, and then boot cold, which can mean booting
 //! twice. Instead, the error is written to a marker file next to the snapshot's directory, and later starts that find
 //! the marker boot cold right away. `launch` decides which failures count.
+//!
+//! A *golden snapshot* is a VM saved after its first boot, which later starts restore instead of booting cold.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

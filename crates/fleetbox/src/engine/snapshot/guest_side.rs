@@ -1,9 +1,9 @@
 //! Starts the *snapshot helper* in a guest that is about to be saved.
 //!
-//! A fork wakes up with the saved VM's name, addresses and keys, and needs its own before it joins a network. The
-//! helper (`guest/snapshot/helper.py`) is saved along with the guest, while it waits for a message from the holder. In
-//! a fork, that message contains the new identity. In the original VM, it tells the helper to keep the current one.
-//! The helper must exit once it has done that work.
+//! A fork (a VM restored from the snapshot) wakes up with the saved VM's name, addresses and keys, and needs its own
+//! before it joins a network. The helper (`guest/snapshot/helper.py`) is saved along with the guest, while it waits for
+//! a message from the holder, the host process that runs the VM. In a fork, that message contains the new identity. In
+//! the original VM, it tells the helper to keep the current one. The helper must exit once it has done that work.
 //!
 //! The helper also stops the guest's systemd timers during a save. It resets the start limit of every unit that it
 //! restarts, because systemd fails a unit that starts more than five times in ten seconds.

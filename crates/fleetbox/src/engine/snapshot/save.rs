@@ -5,6 +5,9 @@
 //! directory that is renamed at the end, so a snapshot appears completely or not at all.
 //!
 //! Restoring is done by `launch`, which uses two functions here to link a snapshot's files into a fork.
+//!
+//! The *holder* is the process that runs the cluster's VMs. The *snapshot helper* is a program that is saved with the
+//! guest, and gives each fork (a VM restored from the snapshot) its own identity.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -79,6 +82,7 @@ pub(crate) async fn save_named(
         sources.push(SaveSource { record, session });
     }
     let cluster_name = whole_cluster.then(|| first.cluster.clone());
+    // `false`: the user's sessions stay open.
     let snapshot = save(&cluster, sources, cluster_name, false, &target).await?;
 
     // Each VM remembers its latest snapshot, because a revert goes back to it.

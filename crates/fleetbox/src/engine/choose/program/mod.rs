@@ -1,8 +1,8 @@
 //! Finds the cloud-hypervisor executable, and downloads it if necessary.
 //!
 //! The first choice is `FLEETBOX_CLOUD_HYPERVISOR`, then a recent enough installed version. Otherwise a pinned release
-//! is downloaded once into the state directory, and verified against its checksum. `root` keeps a separate copy for
-//! root.
+//! is downloaded once into the state directory, and verified against its checksum. The root user gets a separate copy,
+//! which other users cannot replace (see the submodule `root`).
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -29,8 +29,8 @@ use crate::sys::{nofollow, user};
 mod root;
 
 const NAME: &str = "cloud-hypervisor";
-/// The oldest supported major version, and the one that is downloaded. Older versions read beyond the clusters of a
-/// guest's qcow2 disk, and write it incorrectly.
+/// The oldest supported major version, and the one that is downloaded. Older versions read beyond the allocation units
+/// ("clusters") of a guest's qcow2 disk, and write it incorrectly.
 const VERSION: u32 = 53;
 /// The size limit of the download. A release is only a few megabytes.
 const BYTES_MAX: u64 = 256 << 20;
@@ -161,7 +161,8 @@ async fn ensure_downloaded(
     necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
-    // These two files only differ for root in a state directory that other users can modify.
+    // `vmm(name)` is the path of a file in the directory of downloaded VMMs. These two files only differ for the root
+    // user in a state directory that other users can modify.
     let users_file = paths.vmm(&file_name());
     let download_paths = root::download_paths(paths)?;
     let file = download_paths.vmm(&file_name());
@@ -262,6 +263,7 @@ fn is_ready(
     if !user::is_privileged() {
         return Ok(file.is_file());
     }
+    // "Published" means that the file matches the pinned checksum.
     if root::is_published(file, pinned.sha256) {
         return Ok(true);
     }

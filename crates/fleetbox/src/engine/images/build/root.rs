@@ -1,7 +1,8 @@
 //! Creates the root file system of a built image: mmdebstrap installs the packages, and mke2fs packs them as ext4.
 //!
-//! The files in an image belong to many users, and only root can create such files. Both steps therefore run as root,
-//! or as root of a user namespace if fleetbox is unprivileged. A tar file carries the ownership from one to the other.
+//! The files in an image belong to many users, and only the root user can create such files. Both steps therefore run
+//! as that user, or as root of a user namespace if fleetbox is unprivileged. A tar file carries the ownership from one
+//! step to the other.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -253,6 +254,7 @@ fn write_apt_sources(build: &DebianBuild, dir: &Path) -> Result<Vec<NamedTempFil
 
     let write_error = |e| Error::io("write a file in", dir, e);
     let mut files = Vec::new();
+    // apt has two formats: one line per source in `.list` files, and deb822 stanzas in `.sources` files.
     for (extension, text) in [(".list", &sources.lines), (".sources", &sources.stanzas)] {
         if text.is_empty() {
             continue;

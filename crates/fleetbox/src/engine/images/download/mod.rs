@@ -333,6 +333,7 @@ fn unpack_into(
     source: &Path,
     cancel: &Cancel,
 ) -> Result<()> {
+    // 0 is the nesting depth: no archive or compression has been opened yet.
     let unpacked = unpack::with_disk(Box::new(packed), 0, &mut |content, stream| {
         if content == Content::Raw {
             let length_bytes = unpack::write_sparse(stream, disk.as_file(), source)?;

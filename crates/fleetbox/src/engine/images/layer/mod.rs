@@ -202,6 +202,7 @@ pub(crate) fn lock_path(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(format!("{key}.lock"))
 }
 
+/// The path of the temporary directory for a new layer. This creates nothing; `half_made` does.
 fn create_staging_dir(paths: &Paths, key: &str) -> PathBuf {
     paths.layers().join(format!("{STAGING_PREFIX}{key}"))
 }

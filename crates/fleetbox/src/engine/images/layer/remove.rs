@@ -125,8 +125,8 @@ fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
     // A file that a VM or another layer also links to stays on the disk.
     let freed_bytes = disk_bytes(&dir, |metadata| metadata.nlink() == 1);
 
-    // The directory is renamed first, so that a killed process cannot leave a partial layer under its key. An earlier
-    // removal may have been killed and left a directory with the temporary name.
+    // The directory is first renamed with the prefix `GONE`, so that a killed process cannot leave a partial layer
+    // under its key. An earlier removal may have been killed and left a directory with that temporary name.
     let renamed = paths.layers().join(format!("{GONE}{key}"));
     remove_dir_and_kernel(paths, &renamed)?;
     optional::rename(&dir, &renamed)?;

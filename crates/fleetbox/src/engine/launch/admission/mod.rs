@@ -42,8 +42,8 @@ impl GrantedMemory {
         plan.turns = self.turns;
     }
 
-    /// Records the holder's PID in the reservation, so that other starts can measure how much memory its VMMs already
-    /// use.
+    /// Records the PID of the holder (the parent process of the cluster's VMMs) in the reservation, so that other
+    /// starts can measure how much memory those VMMs already use.
     pub(super) fn record_holder(&self, hold: &Hold) -> Result<()> {
         hold.holder_pid().map_or(Ok(()), |pid| self.reservation.record_holder(pid))
     }
@@ -61,8 +61,8 @@ struct MemoryRequest {
 
 /// Waits until there is memory for all the requests, and returns the reservations by VM name.
 ///
-/// `grows` marks a cluster start. The cluster's running VMs will not exit before the new ones are up, so waiting for
-/// their memory would deadlock.
+/// `grows` is true for a cluster start, and false for the start of a single VM. The cluster's running VMs will not exit
+/// before the new ones are up, so waiting for their memory would deadlock.
 pub(crate) async fn admit_all(
     paths: &Paths,
     requests: &[&StartRequest],
@@ -143,7 +143,8 @@ async fn admit(
             let mut ledger = Ledger::open(paths)?;
             let claimed_mib = claim.map_or(Ok(0), |claim| ledger.take_claim(&claim.name))?;
             let case = AdmissionCase::of(&ledger, cluster, demands, limit, ticket.as_ref(), grows);
-            // A claim is only granted while the queue is empty, so it is older than all who wait.
+            // A claim is memory that a host pool set aside for this start when it chose the host. Claims are only
+            // granted while the queue is empty, so a start that its claim covers came before all that are waiting.
             let verdict = if case.requested_mib <= claimed_mib {
                 AdmissionVerdict::Fits
             } else {

@@ -78,6 +78,8 @@ fn at_first_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
         commands.push(shell(packages::WRAP_APT, &["sh", packages::APT.text, "for-cloud-init"]));
     }
 
+    // The stamp records this VM's name, keys and addresses on its disk. The unit compares it with the seed at every
+    // boot, so that a VM created from this disk gets its own.
     let stamp = identity::stamp_of_full_boot(spec).to_string();
     commands.push(shell(guest::identity::INSTALL, &[&stamp, guest::identity::UNIT.text]));
     commands

@@ -20,21 +20,30 @@ pub(in crate::engine) struct PodAddress {
     pub namespace: String,
     pub image: String,
     pub arch: Option<Arch>,
+    /// The device plugin resource that provides `/dev/kvm`.
     pub kvm: Option<String>,
+    /// The maximum number of pods.
     pub pods: u8,
+    /// How many tests should fit in a pod at once.
     pub tests: u8,
     pub memory_mib: u64,
     pub storage_mib: Option<u64>,
+    /// The name of a persistent volume claim for the state directories.
     pub volume: Option<String>,
+    /// A file with a patch for the pod's manifest.
     pub template: Option<String>,
+    /// Callers with the same value share their pods.
     pub run: Option<String>,
+    /// How long a pod keeps running without callers or VMs.
     pub idle: Duration,
+    /// A pod's maximum lifetime.
     pub deadline: Duration,
+    /// How long to wait for quota, and then for the pod to start.
     pub pending: Duration,
 }
 
 impl PodAddress {
-    /// The error is a hint.
+    /// Parses an address and fills in the defaults. The error is a hint that tells the user the correct syntax.
     pub(in crate::engine) fn parse(text: &str) -> Result<Self, String> {
         let path = without_settings(text).trim_start_matches("k8s://");
         let (context, namespace) = path.rsplit_once('/').unwrap_or(("", path));

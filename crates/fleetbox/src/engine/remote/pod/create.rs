@@ -1,4 +1,8 @@
 //! Creates a pod once for all callers that need it, and waits until it runs.
+//!
+//! Each Kubernetes pod runs one fleetbox engine. Its *slot* is the number at the end of its name, which also selects
+//! its directory on a persistent volume. A caller's *own* pods have its build and settings, and only those take its new
+//! VMs.
 
 use std::time::Instant;
 
@@ -15,7 +19,8 @@ use crate::store::lock;
 pub(super) enum WantedPod {
     /// The pod for this directory of the volume. It may be of any build, because two must never share the directory.
     InSlot(usize),
-    /// An own pod that is large enough, and that the caller has not tried yet.
+    /// An own pod that is large enough, and that the caller has not tried yet. With `has_fallback`, the caller has
+    /// another host, and does not wait for quota.
     Further { tried: Vec<String>, has_fallback: bool },
 }
 
@@ -26,6 +31,8 @@ enum PodChoice {
 }
 
 impl PodGroup {
+    /// Finds or creates the pod. If Kubernetes refuses it, this adapts the pod's resources or waits for quota, and
+    /// tries again. Returns `None` if no further pod is allowed.
     pub(super) async fn provide(
         &self,
         wanted: &WantedPod,
@@ -98,7 +105,8 @@ impl PodGroup {
             return PodChoice::LimitReached;
         }
         if !too_small.is_empty() {
-            // This start is unusually large for its suite, and a multiple of it may not fit any node.
+            // This start is unusually large for its suite. A pod is normally sized for several such starts at once, but
+            // that may not fit any node.
             resources.tests = 1;
         }
         // The name of an ended pod stays taken while it is being deleted.

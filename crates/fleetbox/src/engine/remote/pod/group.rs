@@ -1,4 +1,7 @@
 //! [`PodGroup`]: the pods behind one address, as a pool sees them.
+//!
+//! A *pool* is the list of hosts that a caller may use, and each Kubernetes pod counts as one host. With a persistent
+//! volume, VMs outlive their pod. Each pod then has a numbered *slot*, which is its directory on the volume.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +23,7 @@ use crate::engine::remote::route::HostRoute;
 use crate::engine::remote::transport::on_link;
 use crate::engine::remote::{RemoteEngine, caller};
 
-/// One command asks for the pods several times in a row.
+/// How long a list of pods is reused, because one command asks for it several times in a row.
 const LISTING_VALID: Duration = Duration::from_secs(2);
 
 pub(in crate::engine) struct PodGroup {
@@ -68,6 +71,7 @@ impl PodGroup {
         self.has_answered.load(Ordering::Relaxed)
     }
 
+    /// Whether the pod is in this group's namespace, and has this caller's build and settings.
     pub(in crate::engine) fn owns(&self, pod: &PodRoute) -> bool {
         self.naming.is_own(&pod.name) && self.address.to_string() == pod.group.address.to_string()
     }
@@ -115,6 +119,8 @@ impl PodGroup {
         }
         pods.retain(PodView::is_running);
         if self.address.volume.is_some() {
+            // Only a running pod can read the VMs in its slot, so start the missing ones. That wait must not count as a
+            // silent host.
             let _busy = self.kubectl.activity.busy();
             for slot in 0..self.address.pods.into() {
                 if pods.iter().all(|pod| pod.slot() != Some(slot)) {

@@ -1,4 +1,5 @@
-//! Runs kubectl for one namespace. Its async methods must run on the link thread.
+//! Runs kubectl for one namespace. Its async methods must run on the link thread, which has the runtime for all
+//! connections to remote hosts.
 
 use std::time::Duration;
 

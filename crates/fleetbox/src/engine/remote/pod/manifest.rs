@@ -1,4 +1,7 @@
 //! Writes the manifest of a pod. It satisfies the Pod Security level `restricted`.
+//!
+//! The pod runs a fleetbox engine, and exits when that has been idle for a while. Its `slot` is its number among the
+//! caller's pods, and gives it a state directory of its own on a shared volume.
 
 use serde_json::{Value, json};
 
@@ -35,7 +38,7 @@ pub(super) fn manifest(
         "containers": [{
             "name": super::CONTAINER,
             "image": address.image,
-            // The shell reaps orphans.
+            // The shell stays as PID 1 and reaps orphans. `exit` keeps it from replacing itself with the command.
             "command": ["sh", "-c", format!("fleetbox serve --until-idle {}; exit", address.idle.as_secs())],
             "env": [{ "name": env::HOME, "value": format!("/state/{slot}") }],
             "resources": resources.to_json(),
@@ -44,6 +47,7 @@ pub(super) fn manifest(
             "volumeMounts": [{ "name": "state", "mountPath": "/state" }],
         }],
     });
+    // This is turned off if the namespace refuses these IDs, as OpenShift does, which assigns its own.
     if resources.sets_uid {
         for field in ["runAsUser", "runAsGroup", "fsGroup"] {
             spec["securityContext"][field] = 1000.into();

@@ -53,7 +53,8 @@ impl PodRoute {
     pub(super) async fn recover(&self, error: Error, progress: &ProgressSink) -> Result<()> {
         self.group.forget_listing();
         if error.kind() == ErrorKind::ProtocolMismatch && !self.is_other_build {
-            // No caller can have started a VM in this pod, and it would block one with the right image.
+            // The pod is labelled with this build, but its image contains another. No caller can have started a VM in
+            // it, and it would block a pod with the right image.
             self.group.kubectl.delete(&self.name).await?;
             return Err(error.hint(format!(
                 "push this build's image with the tag {}, and set image=REGISTRY/fleetbox:{{tag}}",
@@ -61,13 +62,13 @@ impl PodRoute {
             )));
         }
         if self.group.address.volume.is_some() {
-            // The VMs have outlived the pod.
+            // The VMs on the volume outlive the pod. Listing the pods starts a replacement if this one has ended.
             self.group.running(PodDemand::default(), progress).await?;
         }
         self.check_alive().await
     }
 
-    /// The engine of another build could ignore options that it does not know.
+    /// Refuses to start a VM in the pod of another build, whose engine could ignore options that it does not know.
     pub(super) fn check_same_build(&self) -> Result<()> {
         if !self.is_other_build {
             return Ok(());

@@ -82,6 +82,7 @@ impl PodNaming {
     }
 }
 
+/// Reproduces the digest that release 34a6117 put in its pods' names, so the hashed text must not change.
 fn released_digest(address: &PodAddress) -> String {
     let settings = written_settings(&address.text).into_iter();
     let settings: Vec<_> =

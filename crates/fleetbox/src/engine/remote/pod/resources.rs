@@ -13,7 +13,7 @@ use crate::model::spec::Arch;
 
 /// The memory of a VMM in addition to its guest's.
 const VMM_MIB: u64 = 512;
-/// The memory of the engine and the holders.
+/// The memory of fleetbox's own processes in the pod: the engine, and each cluster's holder.
 const ENGINE_MIB: u64 = 512;
 /// All disks are in an emptyDir. Without a limit of its own, the pod would be evicted at the namespace's default limit.
 const STORAGE_MIB: u64 = 256 << 10;
@@ -47,6 +47,7 @@ pub(super) struct PodResources<'a> {
     /// The CPU limit divided by the request, in thousandths, if the namespace bounds it.
     cpu_ratio_max: Option<u64>,
     storage_mib: Option<u64>,
+    /// Whether the manifest specifies the user and group IDs.
     pub sets_uid: bool,
 }
 
@@ -78,7 +79,8 @@ impl<'a> PodResources<'a> {
     pub(super) fn to_json(&self) -> Value {
         let cpus = self.demand.cpus.max(1) * self.tests;
         let cpu_limit = cpus.max(2);
-        // Guests often wait, so a pod requests only an eighth of its vCPUs.
+        // Guests often wait, so a pod requests only an eighth of its vCPUs, unless the namespace's maximum ratio of
+        // limit to request demands more.
         let least_millis =
             self.cpu_ratio_max.map_or(0, |ratio| (cpu_limit * 1_000_000).div_ceil(ratio.max(1)));
         let cpu_millis = least_millis.max(cpus * 125);
@@ -116,6 +118,7 @@ impl<'a> PodResources<'a> {
             // OpenShift assigns these itself.
             self.sets_uid = false;
         } else if self.storage_mib != self.address.storage_mib && mentions(&["ephemeral-storage"]) {
+            // The refused limit was our default, not a setting in the address.
             self.storage_mib = None;
             caller::notice(
                 progress,
@@ -134,7 +137,8 @@ impl<'a> PodResources<'a> {
     }
 }
 
-/// Reads `requested: a=1,b=2, used: …, limited: a=3,b=4`. Both lists are sorted by name.
+/// Whether the pod would fit the quota if no other pod used it, so that waiting can help. The refusal contains
+/// `requested: a=1,b=2, used: …, limited: a=3,b=4`, and both lists are sorted by name.
 fn fits_empty_quota(refusal: &str) -> bool {
     let amounts = |heading| {
         let list = word_after(refusal, heading).unwrap_or_default();

@@ -17,10 +17,12 @@ impl PodView {
         self.0["metadata"]["labels"][key].as_str()
     }
 
+    /// The number at the end of the pod's name, which also selects its state directory on a volume.
     pub(super) fn slot(&self) -> Option<usize> {
         self.name().rsplit('-').next()?.parse().ok()
     }
 
+    /// The memory limit of the engine's container, or `u64::MAX` if it has none.
     pub(super) fn memory_mib(&self) -> u64 {
         let limit =
             engine_container(&self.0["spec"]["containers"])["resources"]["limits"]["memory"]

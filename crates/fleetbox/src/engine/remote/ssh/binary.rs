@@ -24,6 +24,8 @@ pub(super) struct HostBinary {
     pub sha256: String,
 }
 
+/// The binaries to consider. `FLEETBOX_HOST_COMMAND` may name one binary, or a directory with one for each
+/// architecture. Without it, they are this executable if it is the CLI, and `fleetbox` on PATH.
 fn candidates() -> Vec<PathBuf> {
     let mut paths = Vec::new();
     if let Some(named) = env::path(env::HOST_COMMAND) {
@@ -46,7 +48,8 @@ pub(super) async fn digest(path: &Path) -> Result<String> {
     Ok(format!("{:.24}", id.digest.0))
 }
 
-/// Any binary of the right build will do, unless the user has named one.
+/// The digests of the binaries that the host may run. Any binary of the right build will do, unless the user has named
+/// one.
 pub(super) async fn accepted_digests() -> Result<Vec<String>> {
     if env::path(env::HOST_COMMAND).is_none() {
         return Ok(vec!["any".to_owned()]);
@@ -58,7 +61,8 @@ pub(super) async fn accepted_digests() -> Result<Vec<String>> {
     Ok(digests)
 }
 
-/// `platform` is the host's `uname -sm`.
+/// Finds a binary for the host's `platform` (its `uname -sm`). It must be built from the same source as this library,
+/// because a caller only accepts such an engine.
 pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
     let machine = match platform {
         "Linux x86_64" => Some(EM_X86_64),

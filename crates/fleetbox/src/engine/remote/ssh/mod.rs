@@ -33,8 +33,11 @@ const OPTIONS: [&str; 8] = [
     "-oSessionType=default",
     "-oForkAfterAuthentication=no",
 ];
+/// How long dropped connections are retried.
 const RETRY_LIMIT: Duration = Duration::from_mins(1);
+/// The same limit while other callers are getting through.
 const BUSY_RETRY_LIMIT: Duration = Duration::from_mins(10);
+/// How long the other callers wait for the first one to log in to a new host.
 const FIRST_LOGIN: Duration = Duration::from_secs(5);
 const INSTALL_LIMIT: Duration = Duration::from_mins(20);
 
@@ -44,7 +47,7 @@ pub(in crate::engine) struct SshRoute {
 }
 
 impl SshRoute {
-    /// The error is a hint.
+    /// Parses the text after `ssh://`. The error is a hint that tells the user the correct syntax.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let hint = "use ssh://[user@]host[:port], with brackets around an IPv6 address";
         let text = text.trim_end_matches('/');
@@ -63,6 +66,7 @@ impl SshRoute {
         Ok(Self { destination: destination.replace(['[', ']'], ""), port })
     }
 
+    /// The ssh command that runs a shell script on the host, with these arguments.
     fn ssh(&self, option: Option<&str>, script: &str, arguments: Vec<String>) -> Command {
         // The login shell may be csh, which cannot pass on a word with a newline.
         let lines: Vec<_> = script.lines().filter(|line| !line.starts_with('#')).collect();
@@ -93,6 +97,7 @@ impl SshRoute {
     /// Of the callers that start together for a new host, one gets the lock and goes first. The others wait while it
     /// installs the binary, instead of each logging in to find it missing.
     pub(super) async fn first_contact(&self, activity: &LinkActivity) -> Result<Option<Lock>> {
+        // This file exists once an engine on the host has answered, so there is nothing to install.
         let reached = self.shared_file("reached").await?;
         if reached.exists() {
             return Ok(None);

@@ -58,7 +58,8 @@ impl SeedAdditions {
         if !spec.is_fork_as_new_instance() {
             additions.add_modules();
         } else if !is_default(&spec.user_data) {
-            // cloud-init takes this guest for a new one, but the caller's steps have already run on its disk.
+            // This VM comes from a snapshot of an earlier release. cloud-init takes it for a new guest, but the
+            // caller's steps have already run on its disk.
             additions.remove_user_step_modules();
         }
         additions.watch_commands();
