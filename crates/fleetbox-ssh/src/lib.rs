@@ -1,4 +1,5 @@
-//! Starts russh's client for fleetbox. This crate is internal, and its API may change in any release.
+//! Opens fleetbox's SSH connections to guests, with the SSH library russh. This crate is internal, and its API may
+//! change in any release.
 //!
 //! russh's connection loop is generic, so it is compiled in the crate that calls it. Unoptimized, that loop clears its
 //! buffer byte by byte for each packet. As a crate of its own, it can be optimized without the rest of fleetbox, and it
@@ -23,7 +24,7 @@ pub fn connect(
 
 /// Accepts a single host key.
 pub struct HostKeyCheck {
-    /// The key that the server must have.
+    /// The key that the server must have. fleetbox generates it for each VM before the first boot.
     pub pinned: PublicKey,
     /// Called when the connection ends.
     pub on_loss: Box<dyn Fn(DisconnectReason<ConnectRefusal>) + Send>,
@@ -47,6 +48,7 @@ impl client::Handler for HostKeyCheck {
             }
             PublicKeyOrCertificate::Certificate(_) => "a certificate".to_owned(),
         };
+        // An error, unlike `Ok(false)`, can tell the user which key the server has shown.
         let pinned = self.pinned.fingerprint(HashAlg::Sha256).to_string();
         Err(ConnectRefusal::HostKey { pinned, shown })
     }

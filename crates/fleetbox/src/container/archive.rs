@@ -126,8 +126,8 @@ impl TarCompression {
 
     fn decoder<'a>(&self, stored: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         let stored = BufReader::with_capacity(CHUNK_BYTES, Box::new(stored) as Box<dyn Read + 'a>);
-        // Unoptimized builds use the host's programs, because the built-in decoders are very slow there. Otherwise
-        // `through_program` returns the input as its error.
+        // In an unoptimized build, the built-in decoders are very slow, so `through_program` pipes the data through the
+        // host's program. If it does not do so, it hands the input back as its error, for the built-in decoder.
         match self {
             Self::None => Ok(stored.into_inner()),
             Self::Gzip => through_program("gzip -d", stored)

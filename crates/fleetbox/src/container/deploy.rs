@@ -61,7 +61,7 @@ pub(super) fn digest(spec: &ContainerSpec, image: &ImageDescription) -> Result<S
 enum ContainerPhase {
     Pending,
     Started,
-    /// Healthy, or completed if it is a job.
+    /// Healthy, or completed if it is a job: a container that runs once and exits.
     Ready,
 }
 
@@ -112,6 +112,7 @@ impl Deployment {
     /// Installs one container if necessary, starts it after its dependencies, and waits until it is healthy.
     async fn bring_up(&self, vm: &Vm, container: &ResolvedContainer) -> Result<()> {
         let digest = container.digest()?;
+        // A stamp is a small file in the guest that records a completed step. It reads as empty if it is missing.
         let installed_digest = load::read_stamp(vm, "digest").await?;
         let is_first_start = installed_digest.is_empty();
         if is_first_start {
@@ -145,6 +146,8 @@ impl Deployment {
         self.phases[vm.label()].send_replace(ContainerPhase::Started);
         await_health(vm, &container.spec, &container.image.description).await?;
         if is_first_start {
+            // On its first start, an image such as PostgreSQL's may pass its health check with a temporary server while
+            // it is still initializing, so check again a little later.
             confirm_health(vm, &container.spec, &container.image.description).await?;
         }
         // Make the container start at every boot. This also syncs, so that a power cut does not undo its first start.

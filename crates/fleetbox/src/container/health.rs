@@ -82,12 +82,13 @@ pub(super) async fn await_health(
 ///
 /// The official PostgreSQL and MySQL images initialize their data with a temporary server, which passes the usual
 /// health checks. Docker checks too rarely to see that server often, but fast polling would accept it, and the snapshot
-/// would then contain a half-initialized database.
+/// that caches the started container would then contain a half-initialized database.
 pub(super) async fn confirm_health(
     vm: &Vm,
     spec: &ContainerSpec,
     image: &ImageDescription,
 ) -> Result<()> {
+    // A job is a container that runs once, so it has already exited by now.
     if spec.is_job || health_check_command(spec, image).is_empty() {
         return Ok(());
     }

@@ -1,7 +1,8 @@
 //! Finds a container's image on the host, and reads its platform, layer digests and default settings.
 //!
 //! An image is given either as an archive file, or as a reference that a host tool such as docker resolves. Its
-//! description is enough to look up a cached snapshot, so the tool only exports the layers when they are needed.
+//! description is enough to look up a cached snapshot of a VM that already contains it, so the tool only exports the
+//! layers when they are needed.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -33,7 +33,7 @@ pub(super) const GUEST_SCRIPTS: [GuestScript; 4] = [
 ];
 pub(super) const UNIT: &str = container::UNIT.text;
 const UNIT_PATH: &str = "/etc/systemd/system/fleetbox-container.service";
-/// The stamp with the digest of each copied path.
+/// The name of a stamp, a small file in the guest's container directory. It has the digest of each copied path.
 const COPIES_STAMP: &str = "copies";
 
 pub(super) async fn install(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {

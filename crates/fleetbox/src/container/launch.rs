@@ -10,6 +10,9 @@
 //!
 //! A changed variable or command therefore starts the containers again, but does not reload their images. VMs that
 //! cannot use the running snapshot are started first, and `deploy` then sets up their containers.
+//!
+//! The *golden snapshot* is a plain VM saved after its first boot. A *fork* is a VM restored from a snapshot, and a
+//! *warm* start is one that may use forks instead of booting.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -66,7 +69,7 @@ pub(crate) fn start<'a>(
     })
 }
 
-/// Makes a test's setup depend on the containers that it runs with.
+/// Adds the containers to the cache identity of a test's setup, so that the setup runs again when they change.
 pub(crate) async fn add_to_identity(
     members: &[VmBuilder],
     identity: &mut SetupIdentity,
@@ -147,8 +150,8 @@ impl ContainerLaunch<'_> {
             return start_forks(self.engine, self.group, &forks, &[Some(snapshot)]).await;
         }
 
-        // New VMs stay bound to this process until their containers run, so that an interrupted start leaves none
-        // behind.
+        // A detached VM outlives this process. New VMs are only detached below, once their containers run, so that an
+        // interrupted start leaves none behind.
         let mut bound_members = Vec::new();
         for (member, is_new) in self.members.iter().zip(&is_new) {
             let member = member.clone();
@@ -337,6 +340,8 @@ impl ContainerLaunch<'_> {
             return Err(error.detail(failure));
         }
 
+        // The recorder notes the state of the inputs, such as copied files, for the snapshot's cache entry. A failure
+        // of `make` is stored for the starts that are waiting.
         let recorder = key.record()?;
         let vms = make.await.inspect_err(|e| drop(key.note_failure(&e.report())))?;
         let recorded = recorder.finish()?;
@@ -348,6 +353,7 @@ impl ContainerLaunch<'_> {
             return Err(Error::new(ErrorKind::Conflict, message).hint("try again"));
         }
 
+        // The `true` below says that these VMs are their whole cluster.
         let vms = &vms;
         let save =
             |name: String| async move { vm::snapshot::save(self.engine, vms, true, &name).await };

@@ -58,7 +58,7 @@ pub(super) fn root_command(description: &str, mut command: Command) -> Command {
 
 /// Returns the text of a stamp, or an empty string if its step has not been completed.
 pub(super) async fn read_stamp(vm: &Vm, name: &str) -> Result<String> {
-    // A fake guest's commands would run on the host.
+    // The fake backend has no real guest, and would run these commands on the host.
     vm.require_capability("run a container", |can| can.guest)?;
     let mut command = vm.command("cat");
     command.arg(format!("{CONTAINER_DIR}/{name}")).for_fleetbox().timeout(STEP_TIMEOUT);

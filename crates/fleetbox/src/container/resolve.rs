@@ -11,8 +11,8 @@ use crate::api::vm::builder::VmBuilder;
 use crate::base::error::{Error, Result};
 use crate::base::progress::Stage;
 
-/// The host name of a container whose VM is neither in a cluster nor in a test. The VM's own name would give each such
-/// VM a snapshot of its own.
+/// The host name of a container whose VM is neither in a cluster nor in a test. The host name is part of the key of the
+/// cached snapshot, so with their own names such VMs could never share one.
 const LONE_HOSTNAME: &str = "container";
 
 /// Validates the containers and finds their images, before any VM starts. Returns one entry for each member.
@@ -80,6 +80,7 @@ async fn resolve_one(
         return Err(Error::refused("the image has no command", "give the container one"));
     }
 
+    // A label is the short name that a test or a Compose file gives a VM, such as `web`.
     let hostname = match request.label {
         Some(label) => label.to_string(),
         None if is_cluster => request.name.to_string(),

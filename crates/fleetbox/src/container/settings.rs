@@ -27,7 +27,7 @@ const SYSTEMD_STOP_TIMEOUT_S: u64 = 90;
 /// The options of `podman run` that every container gets.
 const FIXED_OPTIONS: [&str; 10] = [
     "--network=host",
-    // The container then stays in its unit, so systemd stops it in order and filters its traffic.
+    // The container then stays in the cgroup of its systemd unit, so systemd stops it in order and filters its traffic.
     "--cgroups=split",
     // The attached output already goes to the journal.
     "--log-driver=none",
@@ -209,8 +209,9 @@ impl GuestSettings<'_> {
         let mut names: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
         for peer in &self.spec.service.peers {
             if peer.names.is_empty() {
-                // A peer on no shared network must not resolve. List its label without addresses, because the cluster's
-                // DNS server would otherwise answer for it.
+                // A peer is a service of the same Compose file. One that shares no network with this service has no
+                // names, and must not resolve. List its label without addresses, because the cluster's DNS server would
+                // otherwise answer for it.
                 names.entry(peer.label.to_string()).or_default();
                 continue;
             }
@@ -372,10 +373,11 @@ impl GuestSettings<'_> {
         match self.spec.service.restart {
             RestartPolicy::Never => {}
             RestartPolicy::Always if !self.spec.is_job => lines.push("Restart=always".to_owned()),
-            // A job must not run again after it has completed.
+            // A job is a container that runs once, so it must not run again after it has completed.
             RestartPolicy::Always => lines.push("Restart=on-failure".to_owned()),
             RestartPolicy::OnFailure { retries } => {
                 lines.push("Restart=on-failure".to_owned());
+                // The first start counts towards systemd's limit too.
                 starts_max = retries.map_or(0, |retries| retries.saturating_add(1));
             }
         }

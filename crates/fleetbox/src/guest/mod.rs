@@ -1,23 +1,30 @@
-//! The programs in the crate's `guest/` directory, whose README describes them. `ssh::command::programs` starts them.
+//! Embeds the shell scripts and Python programs that fleetbox runs inside guests, with a constant for each.
+//!
+//! A program is sent along with the command that starts it, or with the VM's boot configuration, so an image needs
+//! nothing installed. The sources are in the crate's `guest/` directory, whose README describes each one. The modules
+//! here group them by purpose, and `ssh::command::programs` starts them.
 
 mod program;
 
 pub(crate) use self::program::{CACHE_DIR, PythonProgram, Script, digest};
 
+/// The text of a file in `guest/`. These helpers are macros because `include_str!` and `concat!` need literals.
 macro_rules! text {
     ($path:literal) => {
         include_str!(concat!("../../guest/", $path))
     };
 }
 
-/// The files one after the other, under the path of the first.
+/// Concatenates the files into one `Script`, which gets the path of the first. This is how scripts share code, since
+/// the guest has no files that they could source.
 macro_rules! script {
     ($first:literal $(, $more:literal)*) => {
         Script { path: $first, text: concat!(text!($first) $(, text!($more))*) }
     };
 }
 
-/// mount.py with the variable that it needs.
+/// The text of `boot/mount.py`, preceded by a definition of its variable `KERNEL_FILES`: the shell functions that it
+/// runs to set up custom kernel modules.
 macro_rules! mount_text {
     () => {
         concat!(
@@ -30,9 +37,12 @@ macro_rules! mount_text {
     };
 }
 
+/// Finds the guest's Python interpreter, and runs the code that it is given.
 pub(crate) const PYTHON: Script = script!("python.sh");
+/// Reads a Python program from standard input, and runs it.
 const START: Script = script!("start.py");
 
+/// The guest agent, a root process that runs commands without SSH.
 pub(crate) mod agent {
     use super::Script;
 
@@ -47,12 +57,14 @@ pub(crate) mod agent {
         script!("agent/process.py"),
     ];
 
-    /// Differs between agents that behave differently.
+    /// A digest of the agent's code and of the scripts that start it. It is part of the cache key of the snapshot taken
+    /// after a VM's first boot, because that snapshot contains a running agent.
     pub(crate) fn version() -> String {
         super::digest(&[&PACKAGE[..], &[LAUNCH, UNIT, super::identity::BOOT]].concat())
     }
 }
 
+/// Scripts that run during a boot. The `LEAN` ones belong to the fast boot that skips systemd and cloud-init.
 pub(crate) mod boot {
     use super::Script;
 
@@ -82,9 +94,9 @@ pub(crate) mod cli {
 
     /// Finds what the guest has written to a shared path.
     pub const CHANGED_PATH: Script = script!("share/changed_path.sh");
-    /// Starts a program in the mount namespace of a share.
+    /// Starts a program in the mount namespace in which the host's shared files appear.
     pub const ENTER_NAMESPACE: Script = script!("share/enter.sh");
-    /// Looks for new snapshots of insta.
+    /// Looks for new snapshot files that the testing crate `insta` has written.
     pub const FIND_PROPOSALS: Script = script!("runner/find_proposals.sh");
     /// Makes a file readable for `runner --collect`.
     pub const COLLECT_FILE: Script = script!("runner/collect_file.sh");
@@ -96,6 +108,7 @@ pub(crate) mod cli {
     pub const SHARE_STREAMS: Script = script!("commands/share_streams.sh");
 }
 
+/// The helper that runs a fault test's servers and clients in each member of its cluster.
 pub(crate) mod cluster {
     use super::{PythonProgram, Script};
 
@@ -207,6 +220,7 @@ pub(crate) mod faults {
     };
 }
 
+/// Lets a program that was running when its VM was saved reconnect to the host in each restored copy.
 pub(crate) mod handover {
     use super::Script;
 
@@ -228,6 +242,7 @@ pub(crate) mod health {
     pub(crate) const PROGRAM_STACKS: Script = script!("runner/program_stacks.sh");
     pub(crate) const BLOCKED_TASKS: Script = script!("health/blocked_tasks.sh");
     pub(crate) const KERNEL_LOG: Script = script!("health/kernel_log.sh");
+    /// Notes where the guest's logs end now. Its main file comes last, so the path is set explicitly.
     pub(crate) const MARK: Script = Script {
         path: "health/mark.sh",
         ..script!("health/saved_mark.sh", "health/kmsg.sh", "health/mark.sh")
@@ -235,6 +250,7 @@ pub(crate) mod health {
     pub(crate) const WITHOUT_ASLR: Script = script!("health/without_aslr.sh");
 }
 
+/// Updates a disk that still has another VM's name, keys or addresses.
 pub(crate) mod identity {
     use super::Script;
 
@@ -287,7 +303,9 @@ pub(crate) mod share {
 pub(crate) mod snapshot {
     use super::{PythonProgram, Script};
 
-    /// It mounts fixtures and changes the identity on the disk as a boot does.
+    /// Gives a VM that is restored from a snapshot its own name, keys, addresses and time. Such a VM does not boot, so
+    /// the helper includes the boot's code for mounting fixtures (copies of host directories) and for updating the
+    /// identity on the disk.
     pub(crate) const HELPER: PythonProgram = PythonProgram {
         main: Script {
             path: "snapshot/helper.py",

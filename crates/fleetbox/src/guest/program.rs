@@ -1,4 +1,8 @@
-//! The two kinds of guest programs, and the form in which they are sent.
+//! Defines the two kinds of programs that fleetbox runs in a guest, shell scripts and Python programs, and the form in
+//! which they are sent.
+//!
+//! A program travels with the command that starts it, so nothing has to be installed in the guest. A shell script
+//! becomes an argument of `sh -c`, and a Python program arrives on standard input.
 
 use crate::base::digest::Sha256;
 use crate::base::text::hex;
@@ -6,7 +10,7 @@ use crate::base::text::hex;
 /// Where a guest caches compiled Python files.
 pub(crate) const CACHE_DIR: &str = "/run/fleetbox-guest";
 
-/// A file of `guest/`.
+/// The embedded text of a file in the crate's `guest/` directory, or of several concatenated files.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
     pub(crate) path: &'static str,
@@ -14,7 +18,8 @@ pub struct Script {
 }
 
 impl Script {
-    /// A shell script without its comment lines, whose words a user's `pgrep -f` would match.
+    /// Returns a shell script without its comment lines. The script appears in the guest's process list as an argument,
+    /// where a user's `pgrep -f` would match the words of its comments.
     pub(crate) fn code(self) -> String {
         let lines: Vec<_> =
             self.text.lines().filter(|line| !line.trim_start().starts_with('#')).collect();
@@ -34,9 +39,9 @@ pub(crate) struct PythonProgram {
     pub modules: &'static [Script],
 }
 
-/// What starts a Python program.
+/// The argument and the standard input that together start a Python program.
 pub(crate) struct PythonDelivery {
-    /// The argument of `python -c`, which runs `start.py` from the input.
+    /// The argument of `python -c`, which reads the loader `start.py` from the beginning of `input` and runs it.
     pub bootstrap: String,
     pub input: Vec<u8>,
 }
@@ -50,8 +55,11 @@ impl PythonProgram {
         digest(&self.files())
     }
 
-    /// `start.py` describes the format.
+    /// Packs the program for the guest. `settings` is Python code that defines global variables for it.
     pub(crate) fn delivery(&self, settings: &str, cache_dir: &str) -> PythonDelivery {
+        // The input is the loader, then a line with the length of the fields, and then the fields, separated by NUL.
+        // Both lengths are given so that any further input is left for the program itself. The loader caches compiled
+        // files in `cache_dir`, and uses the digest to recognize outdated ones.
         let digest = self.digest();
         let mut fields = vec![cache_dir, &digest, settings];
         for file in self.files() {

@@ -23,7 +23,7 @@ static PAUSE_CLOCKS: Mutex<BTreeMap<Name, PauseClock>> = Mutex::new(BTreeMap::ne
 /// Measures how long a test has been paused. Several tasks can be at breakpoints at once, and that time counts once.
 #[derive(Default)]
 struct PauseClock {
-    /// The time paused, not including `active`.
+    /// The time paused so far, not including the time since `active.since`.
     accumulated: Duration,
     active: Option<ActivePause>,
 }
@@ -61,6 +61,7 @@ impl Drop for PauseGuard<'_> {
         if let Some(clock) = unpoisoned(&PAUSE_CLOCKS).get_mut(self.0)
             && let Some(ActivePause { breakpoints, since }) = clock.active
         {
+            // If another task is still at a breakpoint, its pause continues from now, so no time counts twice.
             clock.accumulated += since.elapsed();
             clock.active = (breakpoints > 1)
                 .then(|| ActivePause { breakpoints: breakpoints - 1, since: Instant::now() });

@@ -1,5 +1,8 @@
 //! Runs a [`Test`] whose body is another process, for `fleetbox test`. Unlike a Rust test, it returns its verdict
 //! instead of panicking, and it is never skipped. Fault tests also start their VMs here, possibly on several hosts.
+//!
+//! A *setup* prepares VMs once and saves them as a cached snapshot. The test's VMs are then *forks*: copies restored
+//! from that snapshot. A *nested* call is a `fleetbox` command that the body runs.
 
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +95,8 @@ pub(super) fn with_started<T>(
     spread: HostSpread,
     run: impl FnOnce(RunningTest<'_>, Vec<TestStart>) -> Result<T>,
 ) -> Result<T> {
-    // A Rust test replaces an argument name that is not a valid label, but these were chosen as labels.
+    // A label is a VM's short name, such as `web`. Planning silently replaces an invalid one, which suits the argument
+    // names of a Rust test. Here the user chose the names as labels, so an invalid one is an error.
     test.names.iter().try_for_each(|label| Name::new(label).map(drop))?;
     let runtime =
         &TestRuntime::Own(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
@@ -108,7 +112,8 @@ pub(super) fn with_started<T>(
         StartFailure::Vms(error) => report_failed_boot(&plan, runtime, error),
     })?;
     let mut starts = vec![start];
-    // A user's snapshot exists on one host only, whereas a setup can be run again on the others.
+    // A snapshot that the user has named (`from`) exists on one host only, whereas a setup can be run again on the
+    // others.
     if spread.hosts_max > 1 && plan.start.from.is_none() {
         starts.extend(prepare_other_hosts(&mut plan, runtime, spread)?);
     }
@@ -188,7 +193,8 @@ pub struct CallOutput {
 pub struct CallRow(OpenTranscriptEntry);
 
 impl CallRow {
-    /// Returns `None` if no test records this VM's commands. `is_work` says that the call is a command or copy.
+    /// Returns `None` if no test records this VM's commands. `is_work` says that the call is a command or copy, rather
+    /// than something like a wait.
     pub fn begin(vm: &Vm, text: &str, is_work: bool) -> Option<Self> {
         let place = vm.session().note(text)?;
         Some(Self(if is_work { place.marked_as_work() } else { place }))

@@ -42,7 +42,9 @@ pub(super) fn begin<M: Machines, T: Outcome>(
             stderr::say(&format!("{name}: VMs prepared; the test itself was not run"));
             T::skipped()
         }
+        // The setup has already written its own failure bundle, the directory of logs that a failure leaves.
         Err(StartFailure::Setup(failure)) => panic!("{failure}"),
+        // A host that cannot boot VMs skips the test, unless a setting such as `FLEETBOX_REQUIRE` forbids that.
         Err(StartFailure::Vms(error))
             if is_skippable(&error) && !plan.required.needs_real_guests() =>
         {
@@ -60,8 +62,9 @@ pub(super) fn begin<M: Machines, T: Outcome>(
 
 /// Calls `work` with a description of the VMs to start, and shows the progress meanwhile.
 ///
-/// If the test has a setup, the VMs are forks of its snapshot, which is made first if necessary. `work` is called again
-/// if that snapshot turns out to be damaged or gone.
+/// A test may have a *setup*, a function that prepares VMs once for many tests. The VMs are then forks, that is, copies
+/// restored from the setup's snapshot, which is made first if necessary. `work` is called again if that snapshot turns
+/// out to be damaged or gone.
 pub(super) fn with_start<T>(
     plan: &TestPlan,
     runtime: &TestRuntime,

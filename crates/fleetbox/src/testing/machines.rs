@@ -62,6 +62,7 @@ pub(super) async fn destroy(vms: Vec<Vm>) -> Result<()> {
 pub(super) mod sealed {
     use super::{Cluster, Fleet, Vm};
 
+    /// The conversion behind `Machines`. Its module is private, so other crates cannot implement either trait.
     pub trait Take: Sized {
         /// The number of VMs that a body takes; `None` if it takes a cluster, whose size the test sets.
         const VMS: Option<usize>;
@@ -96,6 +97,8 @@ pub(super) mod sealed {
         }
     }
 
+    // Implements `Take` for each tuple size. The `@` rule turns each variable name into the type `Vm`, so that the
+    // tuple type has one element for each name.
     macro_rules! tuples {
         ($($count:literal: $($vm:ident)+;)+) => {$(
             impl Take for ($(tuples!(@ $vm),)+) {

@@ -145,10 +145,12 @@ impl Test {
     /// name from its thread, which libtest names after the case.
     #[doc(hidden)]
     pub fn marked(marked: &'static str, has_cases: bool) -> Self {
-        // `fleetbox warm` searches the executable for the marker, so the optimizer must not trim it away.
+        // The macro passes the name with a marker in front. `fleetbox warm` finds the tests by searching the executable
+        // for that marker, so the optimizer must not trim it away.
         let name = std::hint::black_box(marked).trim_start_matches(name::MARK).trim_end();
         let thread = std::thread::current();
         let case = thread.name().filter(|case| has_cases && case.contains("::"));
+        // A thread's name lacks the crate, so that part is taken from the function's name.
         match name.split_once("::").zip(case) {
             Some(((krate, _), case)) => Self::new(format!("{krate}::{case}")),
             None => Self::new(name),

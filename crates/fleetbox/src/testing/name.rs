@@ -11,7 +11,8 @@ const PART_LENGTH: usize = 48;
 /// Creates a VM's name from the test's name and a random suffix, so that tests, processes and checkouts never share a
 /// VM.
 pub(super) fn vm_name(test: &str) -> Result<String> {
-    // The letter prevents a suffix of digits from being read as the number of a cluster's member.
+    // A VM named `NAME-<digits>` is taken for a member of the cluster `NAME`. The `t` prevents that when the random
+    // suffix happens to be all digits.
     Ok(format!("{}-t{}", name_part(test, PART_LENGTH), random::hex::<3>()?))
 }
 

@@ -70,12 +70,14 @@ pub fn run_in_parts(
     body: impl AsyncFnOnce(&Cluster, PartSender) -> Result<()>,
 ) -> Result<()> {
     with_vms(test, command_line, |mut running| {
+        // The framework shows the problems and the failure page itself, so nothing is printed here.
         running.record.is_quiet = true;
         let runtime = running.runtime;
         let cluster = Cluster::take(running.fleet.clone());
         let vms = cluster.vms();
         running.start_recording();
         let checks = runtime.block_on(running.begin_health_checks(&vms))?;
+        // If a kernel module crashed while loading, no part can run: `modprobe` would wait for it forever.
         if let Some(report) = checks.iter().find_map(|check| check.crash_at_boot()) {
             running.end(Some(&report))?;
             return Err(Error::new(ErrorKind::BootFailed, report));
@@ -118,7 +120,8 @@ pub fn run_in_parts(
 
 struct TemporarySnapshot {
     snapshot: Snapshot,
-    /// If this process is killed, the next command removes the snapshot.
+    /// Marks the snapshot as temporary. If this process is killed, the claim ends, and the next command removes the
+    /// snapshot.
     _claim: Leased<()>,
 }
 
@@ -153,6 +156,7 @@ impl SharedVms<'_> {
         // `collect_findings` appends checks for added VMs, but `self.checks` must stay parallel to `self.vms`.
         let mut checks = self.checks.clone();
         let examined = running.runtime.block_on(running.collect_findings(&self.vms, &mut checks));
+        // Warnings accumulate over all parts, and the reply contains only the new ones.
         let old_warnings = running.record.warnings.len();
         let failure = running
             .judge(examined, &checks)

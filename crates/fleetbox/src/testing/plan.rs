@@ -1,5 +1,8 @@
 //! Validates a [`Test`], combines it with the environment's settings, and decides whether the host can run it. No VM
 //! starts here, so a mistake in a test is reported before any slow work.
+//!
+//! A VM's *label* is its short name within the test, such as `web`. A *setup* is a function that prepares VMs once;
+//! they are saved as a snapshot, and each test runs on copies of it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -122,6 +125,8 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
     } else {
         test.names.iter().map(|it| label_of(it)).collect()
     };
+    // The test may list the services in any order, so each service is matched to its VM by name. There must be exactly
+    // one VM for each service.
     let count = takes.or(test.vms).unwrap_or(test.names.len());
     let mut service_options: Vec<(usize, Options)> = Vec::new();
     for (index, service) in services.iter().enumerate() {
@@ -146,6 +151,7 @@ fn expand_compose(test: &mut Test, takes: Option<usize>, status: &StartStatus) -
 }
 
 impl TestPlan {
+    /// Builds the plan. `takes` is the number of VMs that the body takes, or `None` for a cluster.
     pub(super) fn of(mut test: Test, takes: Option<usize>) -> Result<Self> {
         let allowed = AllowedHealth::new(&test.allowed)?.strict_if(test.is_strict);
         let timeout = match test.timeout {
@@ -161,6 +167,8 @@ impl TestPlan {
         let status = StartStatus::of(&test.name);
         expand_compose(&mut test, takes, &status)?;
         let listener = status.clone();
+        // `test` is a temporary name: each VM gets a unique one when it starts. An ephemeral VM is deleted after use,
+        // and a warm one starts from a cached snapshot instead of booting.
         let mut builder = Vm::builder("test")
             .ephemeral(true)
             .warm(true)
@@ -175,6 +183,7 @@ impl TestPlan {
         }
         // Later options win: first the defaults above, then the options for every VM, then those for one VM.
         let every = test.options.drain(..).fold(builder, |builder, option| option(builder));
+        // `now` blocks on an async call. A test that names no VMs takes its labels from the snapshot, if it has one.
         let find = |name| now(Snapshot::on(&every.hosts()?, name));
         let from = test.from.as_deref().map(find).transpose()?;
         let saved = from.iter().flat_map(|snapshot| &snapshot.record().members);
@@ -192,6 +201,7 @@ impl TestPlan {
             members[position] = options(members[position].clone());
         }
         let pool = every.hosts().ok().filter(|hosts| hosts.single().is_none());
+        // A body that takes exactly one VM gets no cluster, so it needs no options for members that join later.
         let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }
             .choose_host(&requires)?;
         Ok(Self {
@@ -231,6 +241,8 @@ impl TestPlan {
             assert!(!required, "{requirement} is required: {why}");
             return Some(why);
         }
+        // The VMs' options may also need capabilities of a backend, such as snapshots. `flat_map` leaves out the
+        // invalid requests.
         self.start.members.iter().flat_map(VmBuilder::request).find_map(|request| {
             let checked =
                 engine.check_needs(request.backend, request.spec.arch, request.spec.needed());

@@ -51,7 +51,8 @@ impl Required {
             || self.backends.iter().any(|backend| backend.capabilities().guest)
     }
 
-    /// Whether any of these capabilities is required, directly or through a backend that boots real guests.
+    /// Whether `FLEETBOX_REQUIRE` covers any of these capabilities: it either names the capability, or names a backend
+    /// that supports it and boots real guests (`can.guest`), which the fake backend does not.
     pub(super) fn covers_any(&self, needs: &BTreeSet<Capability>) -> bool {
         let backends = || self.backends.iter().map(|backend| backend.capabilities());
         let is_required = |need: &Capability| {

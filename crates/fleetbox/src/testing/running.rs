@@ -2,6 +2,9 @@
 //!
 //! A body is a test, a setup function or the command of `fleetbox test`. Even a body that succeeds fails if the health
 //! check finds a problem in a guest's logs.
+//!
+//! To *judge* a body is to combine its result and those problems, called *findings*, into a pass or a failure message.
+//! A failure leaves a *bundle*: a directory of logs, with an HTML page that shows them.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -42,7 +45,7 @@ pub(super) struct RunningTest<'a> {
 pub(super) enum BodyRole {
     Setup,
     Test,
-    /// One of the tests that may share these VMs.
+    /// One of several tests that may share these VMs, as under pytest.
     Part,
 }
 
@@ -281,7 +284,8 @@ impl RunningTest<'_> {
         if !warn_only.is_empty() {
             self.warn(format!("a strict test would fail for this:\n{}", health_report(&warn_only)));
         }
-        // The harness shows only the body's own failure, which these may have caused.
+        // If the body has failed, only its own message is returned. The health problems may have caused that failure,
+        // so they are printed here.
         for finding in unexpected.iter().filter(|_| body_failure.is_some() && !self.record.is_quiet)
         {
             let after = finding.at.and_then(|at| at.duration_since(self.record.began).ok());
@@ -304,7 +308,8 @@ impl RunningTest<'_> {
         body_failure.or_else(|| (!unexpected.is_empty()).then(problems))
     }
 
-    /// Warns if none of the user's kernel modules was loaded. A strict test fails as inconclusive instead.
+    /// Warns if none of the user's kernel modules was loaded. A strict test fails as inconclusive instead. A setup only
+    /// prepares the VMs, and a part may leave the loading to another test on the same VMs, so neither fails.
     pub(super) fn judge_modules(
         &mut self,
         checks: &[Arc<HealthCheck>],

@@ -150,7 +150,8 @@ impl Setup {
         self
     }
 
-    /// Adds a text whose change replaces the snapshot. `name` appears in the reason for the rerun.
+    /// Adds a text whose change replaces the snapshot. `name` appears in the reason for the rerun, as in "NAME
+    /// changed".
     #[doc(hidden)]
     pub fn part(mut self, name: &str, text: &str) -> Self {
         self.identity.parts.insert(name.to_owned(), text.to_owned());

@@ -2,6 +2,9 @@
 //!
 //! Many tests in many processes may need the same setup at once. One of them runs it under a lock, and the others wait
 //! and then share its snapshot or its failure. `api::setup_cache` decides whether a snapshot is still current.
+//!
+//! A setup is a function that prepares VMs once. Each test then runs on *forks*, which are copies restored from its
+//! snapshot. The snapshot's *manifest* lists the inputs that the setup read, such as files and variables.
 
 use std::time::{Duration, SystemTime};
 
@@ -137,6 +140,9 @@ impl Setup {
     ) -> Result<SetupAttempt, StartFailure> {
         let name = &self.identity.name;
         let recorder = key.record()?;
+        // `Unseen` makes the whole project an input, unless the user has declared the inputs complete. `Unknowable`
+        // stands for an input that cannot be compared, so a later test run does not reuse the snapshot. `variant`
+        // contains the values passed to `Setup::value`.
         if matches!(self.identity.projects.tests, TestSources::Rust) {
             recorder.add(SetupRead::Unseen(
                 "fleetbox cannot see what a Rust function reads".to_owned(),
@@ -149,7 +155,9 @@ impl Setup {
         }
         let record = plan.record();
         let fleet = runtime.block_on(plan.start.fleet(name))?;
+        // Attaching the recorder to one VM covers its whole cluster.
         recorder.attach(&fleet.vms()[0]);
+        // `true` marks the work as slow, so that the status is shown at once.
         plan.status.set(format!("running the setup {name}"), true);
         let mut running = RunningTest { runtime, plan, fleet: fleet.clone(), record };
         let (_, failure) =
@@ -201,7 +209,8 @@ impl Setup {
         if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
             return Ok(SetupAttempt::InputChanged { changed });
         }
-        // A setup may write to files that it has not declared, so this one test may still use its result.
+        // An undeclared input changed while the setup ran, perhaps because the setup wrote it. The snapshot cannot be
+        // reused then, but this test may still run on it, unless it is strict.
         if let Some(why) = inputs.unsettled() {
             let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
             if self.identity.is_strict {
@@ -247,7 +256,7 @@ async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
 
 /// Each fork would otherwise inherit the setup's unwritten data, and lose it if its test cuts the power early.
 async fn flush_writes(vm: &Vm) {
-    // A fake guest would flush the host's disks.
+    // The fake backend runs a guest's commands on the host, where `sync` would flush the host's disks.
     if !vm.has_capability(|can| can.guest) {
         return;
     }
@@ -262,7 +271,7 @@ async fn flush_writes(vm: &Vm) {
 }
 
 /// The setup's own connection may have outlived a change that refuses new logins, but each fork needs a new one. That
-/// fails the setup, unless its tests go through the agent.
+/// fails the setup, unless its tests use the guest agent, which runs commands without SSH.
 async fn check_new_login(vm: &Vm) -> Result<(), FailureText> {
     let needs_login = vm.session().via() == Via::Ssh;
     let Err(error) = vm.try_new_login().await else { return Ok(()) };

@@ -1,4 +1,7 @@
 //! Chooses a host for a test's VMs and starts them, either as new VMs or as forks of a snapshot.
+//!
+//! A fork is a VM restored from a snapshot, with a name of its own. A *setup* is a function that prepares VMs once, and
+//! whose snapshot many tests share.
 
 use super::machines::{Fleet, destroy};
 use super::name::vm_name;
@@ -13,7 +16,8 @@ use crate::model::spec::Name;
 /// The VMs to start.
 #[derive(Clone)]
 pub(super) struct TestStart {
-    /// The options of members that the test adds later; `None` for one VM without a cluster.
+    /// The options that all members of the cluster share, including any that the test adds later; `None` for one VM
+    /// without a cluster.
     pub every: Option<VmBuilder>,
     pub members: Vec<VmBuilder>,
     /// The snapshot to fork. It contains one VM for each of `members`, in the same order.
@@ -38,7 +42,8 @@ impl TestStart {
     /// Chooses one host for the test's requirements, its setup and its VMs.
     pub(super) fn choose_host(self, requirements: &[Requirement]) -> Result<Self> {
         let requests: Result<Vec<_>> = self.members.iter().map(VmBuilder::request).collect();
-        // If the test's options are invalid, no host is chosen, and starting the VMs reports the error.
+        // If the test's options are invalid, or its VMs disagree on their hosts, no host is chosen, and starting the
+        // VMs reports the error.
         let Ok(hosts) = self.hosts() else { return Ok(self) };
         if !self.members.iter().all(|member| member.hosts().is_ok_and(|own| own == hosts)) {
             return Ok(self);
@@ -68,7 +73,8 @@ impl TestStart {
         Self { every: self.every.clone(), members, from: Some(from) }
     }
 
-    /// The same for the snapshot of a setup, whose guests had to accept a login before they were saved.
+    /// Like `forked`, for the snapshot of a setup. Its guests had to accept an SSH login before they were saved, so the
+    /// forks skip that check when they start.
     pub(super) fn forked_from_setup(&self, from: Snapshot) -> Self {
         let mut forks = self.forked(from);
         forks.members = forks.members.into_iter().map(VmBuilder::trusting_login).collect();
@@ -80,7 +86,7 @@ impl TestStart {
         if self.from.is_none()
             && self.members.iter().any(|member| member.container_spec().is_some())
         {
-            // A container's snapshots are cached as part of a real start.
+            // A container's snapshots are only cached as part of a real start, so start the VMs and destroy them again.
             return destroy(Box::pin(self.fleet("warm")).await?.vms()).await;
         }
         for member in self.members.iter().filter(|_| self.from.is_none()) {
@@ -109,6 +115,7 @@ impl TestStart {
         let builder = self.members[index].named(&Name::new(name)?);
         let Some(snapshot) = &self.from else { return Ok(builder) };
         let saved = &snapshot.record().members[index].record;
+        // `via` says whether commands reach the guest over SSH or through the guest agent.
         let builder = builder.default_via(snapshot.via);
         Ok(builder.restored(&saved.spec, snapshot.origin(&saved.name)?).at_index(saved.index))
     }

@@ -47,6 +47,7 @@ impl StartStatus {
         })))
     }
 
+    /// Sets the current activity. With `is_long`, it is known to be slow, which ends the quiet period for good.
     pub(super) fn set(&self, activity: String, is_long: bool) {
         let mut state = unpoisoned(&self.0);
         state.activity = activity;
@@ -59,7 +60,8 @@ impl StartStatus {
     pub(super) fn on_progress(&self, event: Progress) {
         match event {
             Progress::Begin(Stage::Download) => self.set("downloading the image".to_owned(), true),
-            // The stages of a restore pass too quickly to be read.
+            // These are the stages of restoring a VM from a snapshot, such as the golden one taken after its first
+            // boot. They pass too quickly to be read.
             Progress::Begin(Stage::Golden | Stage::Prepare | Stage::Restore | Stage::Ssh) => {
                 self.set(STARTING.to_owned(), false);
             }
@@ -75,6 +77,7 @@ impl StartStatus {
                 unpoisoned(&self.0).amount = format!("{}{total} MiB, ", done >> 20);
             }
             Progress::Note(note) => {
+                // A note about a wait also becomes the activity, since it says why the start makes no progress.
                 if note.starts_with("waiting") || note.starts_with("queued") {
                     self.set(note.clone(), false);
                 }

@@ -16,7 +16,8 @@ use crate::model::spec::Name;
 /// How long after its deadline a body may take to yield before the watchdog destroys its VMs.
 const WATCHDOG_GRACE: Duration = Duration::from_secs(10);
 
-/// The deadline of a body. Time spent at breakpoints does not count.
+/// The deadline of a body. Time spent paused at breakpoints does not count. Pauses are tracked for each cluster, hence
+/// `cluster`.
 #[derive(Clone)]
 pub(super) struct BodyLimit {
     cluster: Name,

@@ -21,29 +21,29 @@ use crate::sys::random;
 /// The minimum interval between two progress counts.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Generates a name for a VM or snapshot. The final letter keeps an all-digit suffix from being read as the number of a
-/// cluster member.
+/// Generates a name for a VM or snapshot. It ends in a letter, because a VM named `NAME-<digits>` is taken for a member
+/// of the cluster `NAME`.
 pub(super) fn unique(prefix: &str) -> Result<String> {
     Ok(format!("{prefix}-{}x", random::hex::<4>()?))
 }
 
-/// Reserves a name for a temporary snapshot. Once the lease is dropped, the next sweep removes the snapshot unless it
-/// contains a finding.
+/// Reserves a name for a temporary snapshot. Once the lease is dropped, the next cleanup of the state directory removes
+/// the snapshot, unless it contains a finding (a failure saved for replay).
 pub(super) async fn claim(engine: &Engine, prefix: &str) -> Result<(Name, Leased<()>)> {
     let name = Name::new(&unique(prefix)?)?;
     let lease = engine.claim_search(name.clone()).await?;
     Ok((name, lease))
 }
 
-/// Removes a temporary snapshot now. If its forks are still shutting down, the next sweep removes it instead.
+/// Removes a temporary snapshot now. If its forks are still shutting down, the next cleanup removes it instead.
 pub(super) fn discard(snapshot: &Snapshot) {
     if let Err(e) = snapshot.remove() {
         log::debug!("{}", e.report());
     }
 }
 
-/// Runs the user's code, and returns a message if it fails or panics. A host failure says nothing about the program
-/// under test, so it is returned as an error instead.
+/// Runs the user's code, and returns a message if it fails or panics. A failure of the host, or of the holder process
+/// that runs the VMs, says nothing about the program under test, so it is returned as an error instead.
 pub(super) async fn failure_of(work: impl Future<Output = Result<()>>) -> Result<Option<String>> {
     use ErrorKind as K;
     match AssertUnwindSafe(work).catch_unwind().await {

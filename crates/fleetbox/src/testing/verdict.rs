@@ -1,6 +1,9 @@
 //! The rule by which crash tests, fault tests and fault searches pass or fail, and the text form of their warnings.
 //!
 //! Each report has public outcome and warning types of its own, and converts to and from the ones here.
+//!
+//! A *finding* is a failure that the test has found and saved. A *strict* test is one whose user has asked that any
+//! warning rule out a pass.
 
 use std::fmt;
 
@@ -49,7 +52,8 @@ impl ReportVerdict<'_> {
     #[track_caller]
     pub(super) fn assert_passed(&self, full_report: impl FnOnce() -> String) {
         assert!(self.outcome() == ReportOutcome::Passed, "{}", full_report());
-        // The harness hides the output of a test that passes, but the reporter bypasses it.
+        // The harness hides the output of a test that passes, so the warnings go through the reporter, whose output is
+        // not captured.
         for warning in &self.warnings {
             ProgressReporter::of_test().say(&format!("WARNING: {warning}"));
         }

@@ -1,4 +1,5 @@
-//! Reads the mappings of a Compose model in a way that detects unsupported keys.
+//! Reads the mappings of a Compose model, the normalized file that `docker compose config` prints, in a way that
+//! detects unsupported keys.
 //!
 //! Silently ignoring a key could change how a service behaves. So reading a key removes it from its [`ComposeKeys`],
 //! and dropping that value reports every key that is left. Problems are collected instead of returned, so that the user

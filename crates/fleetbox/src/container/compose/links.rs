@@ -1,5 +1,5 @@
-//! Connects the translated services of a Compose file: it assigns their VM labels, works out by which names they reach
-//! each other, and records their start order.
+//! Connects the translated services of a Compose file: it assigns their VM labels (short host names), works out by
+//! which names they reach each other, and records their start order.
 //!
 //! Each service runs in its own VM, so services cannot share volumes, writable host paths or network namespaces. This
 //! file reports each attempt to do so as a problem.

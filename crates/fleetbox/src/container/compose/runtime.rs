@@ -9,7 +9,8 @@ use super::keys::ComposeKeys;
 use crate::container::spec::ServiceSettings;
 use crate::model::address;
 
-/// Consumes the runtime keys. The resulting options are part of the container's digest, so their order must not change.
+/// Consumes the runtime keys. The resulting options are part of the digest by which an existing VM recognizes its
+/// container, so their order must not change.
 pub(super) fn read(service: &mut ServiceSettings, keys: &mut ComposeKeys<'_>) {
     service.working_dir = keys.text("working_dir");
     service.has_init = keys.take("init").unwrap_or(false);

@@ -1,4 +1,5 @@
-//! Translates one service of a Compose model into a container and the options of its VM.
+//! Translates one service of a Compose model (the output of `docker compose config`) into a container and the options
+//! of its VM.
 //!
 //! Each function consumes the keys that it supports from a [`ComposeKeys`], which reports the remaining keys as
 //! unsupported when it is dropped. Anything that involves other services is only collected here, for `links` to

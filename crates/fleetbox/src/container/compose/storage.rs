@@ -28,7 +28,8 @@ pub(super) enum StorageUse {
     Bind { host: PathBuf, is_read_only: bool },
 }
 
-/// Translates the `volumes` key. The model always uses the long syntax, with a `type`, `source` and `target` for each.
+/// Translates the `volumes` key. The model, as `docker compose config` prints it, always uses the long syntax, with a
+/// `type`, `source` and `target` for each.
 pub(super) fn read_volumes(
     service: &mut ComposeService,
     keys: &mut ComposeKeys<'_>,
@@ -76,7 +77,7 @@ pub(super) fn read_volumes(
             }
             ("bind", Some(host)) => {
                 // A single file is nearly always a schema, key or configuration that merely lacks `:ro`, so services
-                // may share it. The mount itself stays writable.
+                // may share it. Only the check for shared storage treats it as read-only; the mount stays writable.
                 let counts_as_read_only = is_read_only || Path::new(&host).is_file();
                 service.storage.push(StorageUse::Bind {
                     host: host.clone().into(),
@@ -134,7 +135,7 @@ fn tmpfs_options(list: &str, keys: &ComposeKeys<'_>, key: &str) -> Vec<String> {
 }
 
 /// Decides what a bind mount becomes: a copy of the host path, or an empty directory if Docker would create the path.
-/// After a problem, the result is only a placeholder.
+/// After a problem, the result is never used, because the whole file is rejected.
 fn bind_source(volume: &mut ComposeKeys<'_>, host: PathBuf) -> MountSource {
     // With the short syntax, Docker creates a missing host directory. Compose always prints a `bind` mapping for that
     // syntax, so its presence is the default for `create_host_path`.

@@ -2,7 +2,7 @@
 //! health problems, and the failure itself.
 //!
 //! The failure page draws this list, and `timeline.jsonl` stores it. It is made from what has already been recorded, so
-//! nothing here contacts a guest or a holder.
+//! nothing here contacts a guest or a holder, the process that runs a cluster's VMs and network.
 
 use std::time::{Duration, SystemTime};
 
@@ -142,8 +142,8 @@ fn cluster_events(record: &TestRecord) -> Vec<BundleEvent> {
         record.members.iter().map(|vm| (vm.engine(), &vm.record().cluster)).collect();
     clusters.dedup();
 
-    // A holder refers to VMs by their unique names, but the reader knows them by their labels in the test. One name may
-    // be a prefix of another, so the longest names are replaced first.
+    // A holder refers to VMs by their unique names, but the user knows them by their labels, the short names in the
+    // test. One name may be a prefix of another, so the longest names are replaced first.
     let mut members: Vec<_> = record.members.iter().collect();
     members.order_by_key(|vm| std::cmp::Reverse(vm.name().len()));
     let with_labels = |mut text: String| {

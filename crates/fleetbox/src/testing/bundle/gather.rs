@@ -1,5 +1,5 @@
-//! Collects the evidence for a failure bundle from each VM: its console, the logs of its VMM and holder, and the logs
-//! and state of its guest.
+//! Collects the evidence for a failure bundle from each VM: its console, the logs of its VMM and of the holder (the
+//! process that runs its cluster), and the logs and state of its guest.
 //!
 //! Nothing here fails. That a VM does not answer is evidence too, so a file that cannot be collected is replaced by a
 //! `.missing` file that contains the error.
@@ -219,6 +219,8 @@ async fn query_current_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
 /// parts that have arrived are still returned.
 async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let separator = format!("fleetbox-{}", random::hex::<16>()?);
+    // The wrapper turns off address space randomization, so that an emulator translates the libraries of the script's
+    // many programs only once.
     let mut command = vm.script(guest::health::WITHOUT_ASLR);
     command.args([&evidence_script(), &separator]);
     command.sudo().prefer_agent().for_fleetbox();
@@ -226,6 +228,7 @@ async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let result = answer::read(&mut command, &mut output).await;
 
     let mut files = split_into_parts(&output, &separator);
+    // The last part that has begun, which shows where the answer broke off. `NOTES` is not from the guest.
     let last_part = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
     // A guest without a container has an empty container log, which is left out.
     files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());

@@ -128,8 +128,8 @@ pub(crate) async fn write(record: &TestRecord, failure: &str) -> Result<PathBuf>
 
 /// Writes the page of a crash test's finding, and returns its directory.
 ///
-/// A finding is stored as a snapshot, and its page should last just as long. So each call deletes those of the test's
-/// pages whose snapshots are gone, instead of the oldest ones.
+/// A finding is a saved failure. It is stored as a snapshot, and its page should last just as long. So each call
+/// deletes those of the test's pages whose snapshots are gone, instead of the oldest ones.
 pub(super) async fn write_finding_page(
     test: &str,
     page: String,
@@ -137,8 +137,8 @@ pub(super) async fn write_finding_page(
     finding: &Name,
 ) -> Result<PathBuf> {
     let test_dir = BundleDir::for_test(test)?;
-    // Several state directories and hosts may share this directory, and each engine only knows its own snapshots. The
-    // suffix shows which pages are this engine's to delete.
+    // An engine manages one state directory on one host, and only knows the snapshots there. Several engines may share
+    // this bundle directory. The suffix shows which pages are this engine's to delete.
     let suffix = engine_suffix(engine);
 
     // List the pages before the snapshots. In the other order, a finding that another process stores in between would

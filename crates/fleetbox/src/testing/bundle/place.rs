@@ -1,4 +1,5 @@
-//! Decides where failure bundles are stored, and deletes old ones. It knows nothing about their content.
+//! Decides where failure bundles (the directories of logs that failed tests leave) are stored, and deletes old ones. It
+//! knows nothing about their content.
 //!
 //! Each test has a directory, which contains one bundle for each recent failure. A bundle is written under a temporary
 //! name and then renamed, so it appears complete or not at all.

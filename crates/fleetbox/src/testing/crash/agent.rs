@@ -2,6 +2,10 @@
 //!
 //! Both sides exchange lines of JSON. Each [`AgentRequest`] names a method in `guest/crash/agent.py`, and gets exactly
 //! one answer. While a workload or a check runs, the agent also sends messages of its own, such as marks.
+//!
+//! A *mark* is a line with which the workload records that the program has acknowledged a change. A *crash state* is
+//! one of the disk contents that a power cut could leave. The user's *check* examines each state in a *fork*, a copy of
+//! the VM restored from a snapshot.
 
 use std::time::Duration;
 
@@ -45,7 +49,8 @@ pub(super) enum AgentRequest {
     /// Prepares for the snapshot, so that each fork can reconnect to its copy of the agent.
     ListenForForks,
 
-    /// Mounts the disk with these options, sets up the model, and starts to collect marks.
+    /// Mounts the disk with these options, sets up the model (the policy for when the kernel writes data back), and
+    /// starts to collect marks.
     BeginWorkload { options: String, model: &'static str, tracks_files: bool },
     /// Creates the output streams for a workload command, which the agent scans for printed marks.
     OpenOutput,

@@ -6,6 +6,10 @@
 //! - A *limit* says that the model may lack a few states. The test is then not called exhaustive.
 //! - A *blind spot* is a crash that no model promises, such as one between two `mmap` stores. It is only listed, since
 //!   a correct program could otherwise do nothing to pass a strict test.
+//!
+//! A recording lists the disk requests of one run of the user's workload under a *writeback model*, a policy for when
+//! the kernel writes data back. The *eager* model promises that each system call reaches the disk before the next. The
+//! *portable* model turns off ext4's safeguards.
 
 use super::record::WorkloadRun;
 use super::{CrashReport, CrashWarning, CrashWarningKind, FileSystem};

@@ -9,6 +9,10 @@
 //!   file that matches neither its old nor its new version.
 //!
 //! If the evidence does not single out a cause, none is reported.
+//!
+//! A finding is a confirmed failure of the user's check on the disk that a power cut has left. The *uncrashed disk* has
+//! every write of the workload. A *mark* is a line with which the workload records that the program has acknowledged a
+//! change.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +45,8 @@ impl CrashEvidence<'_> {
             return self.missing_syncs();
         }
 
-        // The state has been shrunk, so the failure depends on each block that it still loses. If no file has lost a
-        // block, look for an update that the crash has interrupted instead.
+        // The state has been shrunk to the fewest lost blocks that still fail, so the failure depends on each of them.
+        // If no file has lost a block, look for an update that the crash has interrupted instead.
         let mut causes = Vec::new();
         if self.lost_owners.is_empty() {
             causes.extend(self.single_out(Self::half_done_update));
@@ -130,7 +134,8 @@ impl CrashEvidence<'_> {
             || (file.differs && is_unchanged_later)
             || self.lost_owners.contains(path.as_str());
         let was_written = marked.iter().any(|change| change.was_written || change.was_renamed_here);
-        // A directory's sizes never match, because a `ComparedFile` gives its size as 0 and a `FileChange` does not.
+        // A directory must be excluded, because it always seems to lack data: a `ComparedFile` gives its size as 0, and
+        // a `FileChange` gives the real size.
         let is_directory = crashed.bytes == 0 && !file.differs && file.uncrashed.is_some();
         if lacks_data && was_written && !is_directory {
             if let Some(cause) = self.unnamed_write(path, at_mark.inode) {
@@ -196,12 +201,14 @@ impl CrashEvidence<'_> {
         // Without a list of changes, only the versions at both ends of the workload are known. They can stand in for
         // the old and the new version as long as no mark has been made.
         let uses_workload_ends = self.changes.is_empty() && self.marks_before_crash == 0;
+        // No update was in progress, so only an earlier one can be incomplete.
         if current.is_none() && !uses_workload_ends {
             return self.unfinished_writeback(file, previous?);
         }
         let old = previous.map_or(file.before, |change| change.now);
         let new = current.map_or(file.uncrashed, |change| change.now)?;
 
+        // A missing file is only blamed if it existed both before and after the update.
         let Some(crashed) = file.crashed else {
             if file.before.is_some() && old.is_some() {
                 return Some(format!(

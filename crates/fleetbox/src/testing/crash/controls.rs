@@ -6,6 +6,10 @@
 //!
 //! Further warnings cover a check that ignores later marks, marks that arrive too late, and data that the workload
 //! stores outside the recorded disk.
+//!
+//! A *mark* is a line with which the workload records that the program has acknowledged a change. The check is given
+//! the marks, and should verify each of those changes. The *uncrashed disk* has every write of the workload. Checks run
+//! in *forks*, copies of the VM from before the workload.
 
 use super::forks::{CheckInput, ForkPool, HealthTiming};
 use super::record::WorkloadRun;
@@ -68,6 +72,7 @@ async fn run_negative_control(
 ) -> Result<NegativeControl> {
     let before_workload = CheckInput {
         recording: run.id,
+        // The disk after 0 events. `false` is `by_sector`, which only matters for a state that loses writes.
         state: CrashState::whole(0, false),
         marks: run.uncrashed_state().marks(&run.events),
     };
@@ -160,7 +165,8 @@ pub(super) fn warnings(control: &NegativeControl, runs: &[WorkloadRun]) -> Vec<C
         NegativeControl::Failed { .. } => (),
     }
 
-    // The eager model flushes every write itself, so timely marks in its recording prove nothing.
+    // The eager model flushes every write itself. Marks that are spread over its recording therefore do not show that
+    // the program sends them in time, and only the other models count.
     let relevant_runs: Vec<_> =
         runs.iter().filter(|run| run.id.model != CrashModel::Eager).collect();
     if !relevant_runs.is_empty() && relevant_runs.into_iter().all(has_only_final_marks) {

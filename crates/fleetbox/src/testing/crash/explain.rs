@@ -3,6 +3,10 @@
 //! The host only knows disk offsets. To learn about files, it has a fork mount the failing state and a few reference
 //! states, one after another. The crash agent lists the files of each, finds the *owners* of blocks (the files that
 //! they belong to), and compares the lists. `causes` then draws its conclusions from that comparison.
+//!
+//! A crash state is one of the disk contents that a power cut could leave, and the *uncrashed disk* has every write. A
+//! *mark* is a line with which the workload records that the program has acknowledged a change. A *fork* is a copy of
+//! the VM, and the *crash agent* is fleetbox's helper in its guest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -97,6 +101,7 @@ pub(super) async fn explain(
     let needs_page_cache = fault.is_some_and(|fault| fault.page_cache_kept);
     let lost_marks =
         if needs_page_cache { Vec::new() } else { minimize::find_lost_marks(pool, found).await? };
+    // Only a power cut right after a mark is explained as a missing sync. Any other one is treated as corruption.
     let loses_mark = !lost_marks.is_empty() && follows_mark(&run.events, state.point);
 
     let suspects = SuspectOffsets::new(&run.events, state);
@@ -187,8 +192,8 @@ fn describe_incomplete_comparison(result: &Result<FileComparison>) -> Option<Str
     }
 }
 
-/// The disk at the last flush before the state's last write. A finding is the earliest failure of its kind, so that
-/// disk does not have the failure, and the damage lies in what has changed since.
+/// The disk at the last flush before the state's last write. The search reports the earliest failure of its kind, so
+/// that disk does not have the failure, and the cause lies in what has changed since.
 fn previous_state(events: &[DiskEvent], state: &CrashState) -> CrashState {
     let is_write = |event: &DiskEvent| !event.range().is_empty();
     let last_write = events.iter().take(state.point).rposition(is_write).unwrap_or(0);

@@ -2,6 +2,10 @@
 //!
 //! That check sees the page cache as the workload left it, like a program that is restarted without a reboot. The run
 //! is also recorded, so that `faults` can check in other forks what a power cut would leave of it.
+//!
+//! A *fork* is a copy of the VM, restored from the snapshot that was taken after the user's setup. The *agent* is
+//! fleetbox's helper in its guest. A *mark* is a line with which the workload records that the program has acknowledged
+//! a change.
 
 use std::time::{Duration, Instant};
 
@@ -103,6 +107,8 @@ impl FaultRunner<'_, '_, '_> {
         let summary: FaultRunSummary =
             unless_panicked(vm, agent.ask(request, AGENT_TIMEOUT)).await?;
         let mut page_cache_failure = None;
+        // A file system that has shut itself down cannot be checked as it is, so such a run is only checked after a
+        // power cut.
         if summary.is_writable {
             page_cache_failure = self.pool.check_mounted(vm, marks).await?;
         }

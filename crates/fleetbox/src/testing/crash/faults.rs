@@ -6,6 +6,9 @@
 //!
 //! A *control run* without a fault comes first. It shows which faults the workload can reach, and proves that the check
 //! passes with the page cache kept.
+//!
+//! The *sweep* is the loop over all faults. A *finding* is a failure that a second run has confirmed. A *mark* is a
+//! line with which the workload records that the program has acknowledged a change.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -165,6 +168,7 @@ impl FaultSweep<'_, '_, '_, '_> {
 
         // A finding is made from the run that confirms it, so this recording is no longer needed.
         self.delete_recording(&first.run).await?;
+        // A failure with the same key as an earlier finding is probably the same bug, so it is only counted.
         if self.groups.count_if_known(&first.key) {
             return Ok(());
         }
@@ -189,7 +193,7 @@ impl FaultSweep<'_, '_, '_, '_> {
     }
 
     /// Returns the run's failure: either the one with the page cache kept, or else the first one after a power cut. The
-    /// recording of a run that passes is deleted.
+    /// recording of a run that passes is deleted. `is_confirmation` is set for a run that repeats a failure.
     async fn check_run(
         &self,
         fault: InjectedFault,
@@ -263,7 +267,8 @@ fn may_be_enough_space(fault: InjectedFault, measured_bytes: u64) -> bool {
     fault.kind == IoFault::Full && fault.number >= measured_bytes / 2
 }
 
-/// Checks a crash state. A confirmation takes no shortcuts: it gets a new fork and its own health check.
+/// Checks a crash state. A first attempt may reuse a fork (a copy of the VM) and defer the search of its logs. A
+/// confirmation takes neither shortcut: it gets a new fork and its own health check.
 async fn check_power_cut(
     pool: &ForkPool<'_, '_>,
     input: &CheckInput,

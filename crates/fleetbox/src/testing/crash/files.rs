@@ -2,6 +2,9 @@
 //!
 //! While the workload runs, the agent sends a [`FileChange`] for each path that changes between two marks. After a
 //! failure, it sends a [`ComparedFile`] for each path of interest. `causes` explains a finding from both.
+//!
+//! The crash agent is a crash test's helper in the guest. A *mark* is a line with which the workload records that the
+//! program has acknowledged a change.
 
 use serde::Deserialize;
 

@@ -1,6 +1,9 @@
 //! The public types that describe a finding: a crash state on which the check failed, and what was lost in it.
 //!
 //! They are plain data. `explain` fills them in, and `text` prints them.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. The *uncrashed disk* has every write. A
+//! *mark* is a line with which the workload records that the program has acknowledged a change.
 
 use crate::base::words::words;
 use crate::model::crash::{CrashModel, InjectedFault};

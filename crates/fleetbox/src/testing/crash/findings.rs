@@ -2,6 +2,9 @@
 //!
 //! Each confirmed failure is shrunk, explained, and stored in the test's snapshot so that it can be replayed. At the
 //! end of the test, the findings go into the report, and the first one gets an HTML page.
+//!
+//! A finding is a *crash state* (a disk that a power cut could leave) on which the user's check has failed twice. To
+//! *shrink* it is to find the fewest lost blocks with which it still fails.
 
 use super::explain::{BlockOwners, explain};
 use super::forks::ForkPool;
@@ -45,7 +48,8 @@ impl<'a, 'c> FindingList<'a, 'c> {
         self.records.iter().any(|record| record.recording_id() == id)
     }
 
-    /// Shrinks, explains and stores a failure. `verdicts` are the results for the other states of its recording.
+    /// Shrinks, explains and stores a failure. `fault` is the I/O error that was injected, if any. `verdicts` are the
+    /// results for the other states of its recording.
     pub(super) async fn add(
         &mut self,
         mut found: ConfirmedFailure<'_>,
@@ -59,6 +63,7 @@ impl<'a, 'c> FindingList<'a, 'c> {
         // After an I/O error the failed request is what matters, so the lost blocks need no shrinking.
         let mut is_shrunk = true;
         if fault.is_none() {
+            // A test that reports all findings keeps the message alike too, or one finding could shrink into another.
             is_shrunk = minimize::lose_fewest_blocks(self.pool, &mut found, test.finds_all).await?;
         }
         let name = saved.finding_name(self.findings.len());
@@ -95,6 +100,8 @@ impl<'a, 'c> FindingList<'a, 'c> {
         for (key, finding) in self.findings {
             report.add_finding(CrashFinding { alike: groups.alike(&key), ..finding });
         }
+        // Similar failures form a group, which has one finding. These failures fit no group, and came after the limit
+        // on groups was reached.
         let overflow = groups.overflow();
         if overflow > 0 {
             report.warnings.push(CrashWarning::new(

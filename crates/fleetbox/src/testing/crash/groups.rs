@@ -1,7 +1,8 @@
 //! Groups similar failures, so that a crash test that reports all its findings reports each bug only once.
 //!
-//! One bug usually makes many crash states fail, with messages that differ only in numbers. So each failure is reduced
-//! to a [`FindingKey`]. The first confirmed failure with a key becomes a finding, and later ones are only counted.
+//! One bug usually makes many crash states (the disks that a power cut could leave) fail, with messages that differ
+//! only in numbers. So each failure is reduced to a [`FindingKey`]. The first confirmed failure with a key becomes a
+//! finding, and later ones are only counted.
 
 use std::cell::{Cell, RefCell};
 
@@ -39,7 +40,8 @@ impl FindingKey {
     ) -> Self {
         let shape = if failure.is_silent {
             // The message of a check that prints nothing is only its exit code, so that number is kept. This alone
-            // tells too little, so the last mark adds which step the workload had reached.
+            // tells too little, so the key also includes the last mark, the workload's note of the last change that it
+            // had completed.
             let last_mark = last_mark.map_or("", String::as_str);
             format!("{} {}", failure.message, mask_numbers(last_mark))
         } else {

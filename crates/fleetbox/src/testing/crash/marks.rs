@@ -2,8 +2,9 @@
 //! acknowledged.
 //!
 //! Only the host can write to the recording. Rust code does so directly, through [`Marks::add`]. Marks made in the
-//! guest are collected by the crash agent and placed by the [`MarkRelay`]. The agent may send them at any time, so the
-//! relay reads its connection for the whole run, and [`Marks`] sends its own requests to the agent through the relay.
+//! guest are collected by the crash agent, fleetbox's helper in the guest, and added to the recording by the
+//! [`MarkRelay`]. The agent may send them at any time, so the relay reads its connection for the whole run, and
+//! [`Marks`] sends its own requests to the agent through the relay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -121,7 +122,7 @@ impl MarkRelay {
         Self { marks, changes: Vec::new(), requests }
     }
 
-    /// Places the guest's marks, collects its file changes and forwards requests, until it is dropped or fails.
+    /// Records the guest's marks, collects its file changes and forwards requests, until it is dropped or fails.
     pub(super) async fn run(&mut self, agent: &mut CrashAgent) -> Result<!> {
         // The agent answers in order, so this queue has an entry for each unanswered request, oldest first. The entry
         // is `None` for the relay's own acknowledgements, whose answer no caller needs.
@@ -151,6 +152,8 @@ impl MarkRelay {
                         waiting.push_back(None);
                     }
                 }
+                // `Marks::add` has already recorded this mark. The agent echoes it to show where it belongs among the
+                // file changes.
                 AgentMessage::HostMark => mark_count += 1,
                 AgentMessage::Changes(changes) => {
                     // The agent sends the marks first, and then the changes that came before them. So these changes
@@ -165,6 +168,7 @@ impl MarkRelay {
                         return Err(invalid_answer());
                     }
                 }
+                // Anything else answers the oldest request. A caller that has stopped waiting no longer needs it.
                 answer => match waiting.pop_front().flatten() {
                     Some(caller) => drop(caller.send(answer)),
                     None => answer.into_answer::<()>()?,

@@ -4,6 +4,10 @@
 //! Both searches run the check many times, so they use reused forks. A reused fork can fail because of what an earlier
 //! check has left in it. So each result is verified in a new fork, and if it does not hold there, the search is
 //! repeated with new forks only.
+//!
+//! The failure is a *crash state*, a disk that a power cut could leave, on which the user's check fails. A *mark* is a
+//! line with which the workload records that the program has acknowledged a change. A *fork* is a copy of the VM,
+//! restored from a snapshot.
 
 use std::time::{Duration, Instant};
 

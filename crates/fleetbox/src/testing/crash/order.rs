@@ -2,6 +2,9 @@
 //!
 //! A budget may end the search at any time. So the states are ranked by class first, and within a class in an order
 //! that covers the whole workload early. Nothing here does I/O.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. A *mark* is a line with which the workload
+//! records that the program has acknowledged a change.
 
 use super::states::{BlockLoss, PowerCut, follows_mark};
 use crate::model::crash::{CrashModel, DiskEvent};
@@ -60,7 +63,8 @@ pub(super) fn priorities(
 
 fn classify(model: CrashModel, events: &[DiskEvent], cut: &PowerCut) -> StateClass {
     match cut.loss {
-        // The eager model has flushed everything by the time of a mark, so it cannot expose a missing `fsync`.
+        // The eager model syncs after every system call. It has flushed everything by the time of a mark, so it cannot
+        // expose a missing `fsync`.
         BlockLoss::All if model != CrashModel::Eager && follows_mark(events, cut.point) => {
             StateClass::AtMark
         }

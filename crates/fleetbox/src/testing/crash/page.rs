@@ -3,6 +3,10 @@
 //! The timeline shows the writes, flushes, marks and check results around the power cut, both as an SVG drawing and as
 //! a table. Marks and file names come from the guest, so they are always escaped. Writing to a `String` cannot fail, so
 //! the results of `write!` are ignored.
+//!
+//! A finding is a power cut after which the user's check fails. A *mark* is a line with which the workload records that
+//! the program has acknowledged a change. A *crash point* is a moment at which the power is cut, given as the number of
+//! events before it. The *owner* of a block is the file that it belongs to.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

@@ -1,4 +1,4 @@
-//! Watches a fork's console for a kernel panic.
+//! Watches the console of a crash test's VM for a kernel panic.
 //!
 //! A guest that has panicked just stops answering, so a crash test would otherwise wait for a whole timeout.
 

@@ -3,6 +3,11 @@
 //! The first run of the workload is recorded in the user's VM. Everything after it happens in forks of a snapshot that
 //! is taken right after the setup: the runs for the other writeback models, and every check. The first finding ends the
 //! test, unless the user has asked for all findings.
+//!
+//! A *fork* is a VM restored from that snapshot, and a *model* is a policy for when the kernel writes data back. A
+//! *crash state* is one of the disk contents that a power cut could leave. A *finding* is a state on which the user's
+//! check fails twice. The *budget* is the user's limit on states or time. A *recovery* is the program's restart on a
+//! crash state, during which the power can be cut again.
 
 use std::cell::RefCell;
 use std::sync::atomic::AtomicU32;
@@ -75,7 +80,8 @@ pub(super) async fn run(
         snapshot,
         settings,
         allowed_health,
-        // Without a guest agent, the crash agent was started over SSH. It then ends when a fork closes its SSH
+        // Forks can reconnect to the crash agent (this test's helper in the guest) if the guest agent started it, which
+        // runs commands without SSH. Otherwise it was started over SSH, and ends when a fork closes its SSH
         // connections.
         has_waiting_agent: vm.record().agent == AgentState::Running,
         next_recording: AtomicU32::new(0),
@@ -142,6 +148,8 @@ impl CrashPipeline<'_, '_, '_> {
             "running the check on the uncrashed disk and on the disk from before the workload",
         );
         let began = Instant::now();
+        // These two controls test the check itself. It must pass on the disk with every write. It should fail on the
+        // disk from before the workload, and `control` says whether it did.
         let is_concurrent = self.test.forks > 1;
         let control = Box::pin(controls::run(self.pool, &first_run, is_concurrent)).await?;
         self.report.checking = began.elapsed();
@@ -174,7 +182,8 @@ impl CrashPipeline<'_, '_, '_> {
             Box::pin(self.search_faults(&runs[0])).await?;
         }
 
-        // These warnings doubt that the test is able to fail, which a finding has proved.
+        // These warnings say that the test may be unable to fail. A finding proves that it can, so they are then left
+        // out.
         if self.findings.is_empty() {
             self.report.warnings.splice(0..0, controls::warnings(&control, &runs));
             let warning = Box::pin(controls::detect_ignored_marks(self.pool, &runs[0])).await?;
@@ -250,7 +259,8 @@ impl CrashPipeline<'_, '_, '_> {
         }
 
         // Given the layout, the search treats the file system's own blocks as one, which saves many states. That relies
-        // on the journal. A user who tears blocks into sectors is testing the file system too, so it is not trusted.
+        // on the journal. A user who tears blocks into sectors is testing the file system too, so the journal is not
+        // trusted then.
         let trusts_journal = is_journal_ordered(&test.mount_options) && !test.by_sector;
         let layout = if trusts_journal { self.layout } else { &DiskLayout::default() };
         let rules = StateRules {

@@ -2,6 +2,9 @@
 //!
 //! The VM is saved right afterwards, and its forks later replace the disk's content with crash states. So this stage
 //! must leave the disk unmounted, with nothing of it cached in the guest's kernel.
+//!
+//! A *fork* is a copy restored from that snapshot. A *crash state* is one of the disk contents that a power cut could
+//! leave. The *agent* is the crash test's helper in the guest.
 
 use super::agent::{AGENT_TIMEOUT, AgentRequest, CrashAgent};
 use super::layout::DiskLayout;

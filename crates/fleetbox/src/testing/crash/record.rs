@@ -2,7 +2,12 @@
 //!
 //! Each run uses one [`CrashModel`], which says when the guest's kernel writes data back to the disk. A model is
 //! enforced in three places: the mount options and the flush delay are chosen here, and the crash agent does the rest
-//! in the guest. A recovery is recorded in the same way, with the user's check in place of the workload.
+//! in the guest. A recovery, the program's restart after a crash, is recorded in the same way, with the user's check in
+//! place of the workload.
+//!
+//! A *mark* is a line with which the workload records that the program has acknowledged a change. The *lazy* model
+//! writes data back as late as possible, and the *eager* model after each system call. The *reordered* model writes
+//! back at once, but has slow flushes. The *portable* model is lazy, without ext4's safeguards.
 
 use std::time::Duration;
 
@@ -184,6 +189,8 @@ impl WorkloadRecorder<'_, '_> {
         relay: &mut MarkRelay,
         start: RecordingStart<'_>,
     ) -> Result<WorkloadSummary> {
+        // The note separates the writes of the first crash from the recovery's own. The check serves as the recovery,
+        // and reads its marks from a file in the guest.
         if let RecordingStart::Recovery { first_cut, marks } = start {
             let end = first_cut.floor_char_boundary(FIRST_CUT_BYTES_MAX);
             let note = RecordingNote::RecoveryBegins { first_cut: first_cut[..end].to_owned() };
@@ -296,6 +303,8 @@ fn mount_options(model: CrashModel, file_system: FileSystem, user_options: &str)
         // XFS needs `wsync` to commit a truncation at once.
         CrashModel::Eager if file_system == FileSystem::Xfs => ",sync,dirsync,wsync",
         CrashModel::Eager => ",sync,dirsync",
+        // `noauto_da_alloc` stops ext4 from writing back a file that replaces another, and `data=writeback` lets
+        // metadata reach the disk before its data. A data mode that the user has chosen is kept.
         CrashModel::Portable if has_data_mode => ",noauto_da_alloc",
         CrashModel::Portable => ",noauto_da_alloc,data=writeback",
     };

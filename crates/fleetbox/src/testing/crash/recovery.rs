@@ -1,8 +1,10 @@
 //! Records a program's recovery from a crash state, so that the power can be cut a second time during that recovery.
 //!
-//! The user's check serves as the recovery, since it starts the program on the crash state. When the holder records a
-//! disk that contains a crash state, the recording begins with the writes of that state. So a second crash is an
-//! ordinary state of an ordinary recording, and a stored finding contains both crashes.
+//! The user's check serves as the recovery, since it starts the program on the crash state. A crash state is a disk
+//! that a power cut could leave. When such a disk is recorded, the recording begins with the writes of that state. So a
+//! second crash is an ordinary state of an ordinary recording, and a stored finding contains both crashes.
+//!
+//! A *model* is a policy for when the kernel writes data back. A *fork* is a copy of the VM, restored from a snapshot.
 
 use std::time::Duration;
 
@@ -29,8 +31,8 @@ pub(super) enum RecoveryRecording {
 
 /// Sorts the states whose recovery may be recorded.
 ///
-/// A search starts with the states at marks. This order mixes all classes of states instead, because a program has the
-/// most to repair in the middle of an update.
+/// A search starts with the power cuts that come right after the program has acknowledged a change. This order mixes
+/// all classes of states instead, because a program has the most to repair in the middle of an update.
 pub(super) fn sort_crash_states(mut states: Vec<PassedState>) -> Vec<PassedState> {
     states.order_by_key(|state| state.priority.rank_in_class());
     states
@@ -73,6 +75,7 @@ pub(super) async fn record(
 
         if let Some(recovery) = recorded {
             if recoveries.is_empty() {
+                // This tests the check itself, so the first recording is enough.
                 problem = check_again(pool, &recovery).await?;
             }
             recoveries.push(recovery);

@@ -3,6 +3,9 @@
 //! A finding consists of the snapshot from after the setup, a recording, and the choice of one crash state. A replay
 //! loads that state into a new fork, so the workload normally does not run again. The exception is a failure that
 //! depends on the page cache after an I/O error.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. A *fork* is a VM restored from the
+//! snapshot. A *mark* is a line with which the workload records that the program has acknowledged a change.
 
 use std::sync::atomic::AtomicU32;
 use std::time::Instant;

@@ -2,6 +2,10 @@
 //!
 //! Each stage of the test adds to one [`CrashReport`]. The outcome is computed from it by the rule in
 //! `testing::verdict`, which fault tests share, and `text` prints it.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. A *finding* is a state on which the user's
+//! check fails twice. A *mark* is a line with which the workload records that the program has acknowledged a change. A
+//! *model* is a policy for when the kernel writes data back.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //! A boot takes far longer than a check. So unless the test asks for real boots, the agent only imitates one: it mounts
 //! a file with a new boot ID over the kernel's (`guest/crash/restart.py`). It also watches whether the check reads
 //! something that a real boot would have changed, so that the report can say where the imitation may fall short.
+//!
+//! A *fork* is a copy of the VM, restored from a snapshot, in which the user's check runs. The *agent* is the crash
+//! test's helper in that guest.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -55,7 +58,8 @@ impl<'a> Restarts<'a> {
         }
     }
 
-    /// Whether a check has read the system's logs. From then on, each check needs a new fork with a restarted journal.
+    /// Whether a check has read the system's logs. From then on, each check needs a new fork with a restarted journal:
+    /// a used fork has the lines of earlier checks, and journald keeps the old boot ID until it restarts.
     pub(super) fn reads_logs(&self) -> bool {
         self.reads_logs.get()
     }

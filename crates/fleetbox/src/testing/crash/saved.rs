@@ -1,8 +1,10 @@
 //! The snapshot that a crash test takes right after the user's setup, and everything that is stored with it.
 //!
-//! Every fork of the test starts from this snapshot. The recordings and the findings are kept in its directory, on the
-//! engine's host. So the methods here only name a recording or a state, and the engine does the work. The test itself
-//! reads just a recording's list of events, and never the data that was written.
+//! Every fork (a copy of the VM in which a check or a workload runs) starts from this snapshot. The recordings of disk
+//! requests and the findings (confirmed failures) are kept in its directory. That belongs to the engine, the part of
+//! fleetbox that manages VMs, which may be on a remote host. So the methods here only name a recording or a state, and
+//! the engine does the work. The test itself reads just a recording's list of events, and never the data that was
+//! written.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -48,8 +50,8 @@ pub(super) struct SavedSetup {
     /// Whether forks can reconnect to a crash agent that is running in the snapshot. A replay must not do that, because
     /// the agent in a stored finding may come from another release.
     pub has_waiting_agent: bool,
-    /// The number for the next recording of a recovery or a fault. Numbers are never reused, because a holder keeps the
-    /// recording of the last state that it has loaded open.
+    /// The number for the next recording of a recovery or a fault. Numbers are never reused, because the holder (the
+    /// process that runs a fork) keeps a recording open after it has loaded a state from it.
     pub next_recording: AtomicU32,
 }
 

@@ -6,6 +6,10 @@
 //! For speed, forks are reused and their health checks are deferred (see `forks`). Both shortcuts can give a wrong
 //! result. So a failure must repeat in a new fork before it counts, and the passes are verified at the end. If a
 //! shortcut turns out to be unsafe, the search starts over without it.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. A *fork* is a copy of the VM, restored
+//! from a snapshot, and its *health check* searches its logs for problems. Each recording is made under one *model*, a
+//! policy for when the kernel writes data back. The *budget* is the user's limit on states or time.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -121,7 +125,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut coverage = Vec::new();
         for (index, run) in runs.iter().enumerate() {
             let mut states = rules.enumerate(&run.events);
-            // The recording of a recovery begins with the first crash state, which is not cut again.
+            // A recovery is the program's restart after a first crash. Its recording begins with the writes that this
+            // crash has left, and the second power cut must come after them.
             if let Some(start) = run.recovery_start() {
                 states.cuts.retain(|cut| cut.point > start);
             }
@@ -326,6 +331,7 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         for _ in 0..CONFIRMATION_ATTEMPTS {
             let fork = self.pool.fresh_fork().await?;
             if let Some(failure) = self.pool.check(fork, &input, HealthTiming::Now).await? {
+                // The failure proves nothing if the check also fails on this recording without any crash.
                 if !self.passes_uncrashed(run, report).await? {
                     return Ok(None);
                 }
@@ -382,8 +388,9 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
 
     /// Repeats the negative control in each idle fork, and returns whether it now passes in any of them.
     ///
-    /// The agent cannot undo what a check leaves in the kernel or in a running server. The negative control is a disk
-    /// that the check has rejected before. If such leftovers make it pass, they can make any state pass.
+    /// The agent cannot undo what a check leaves in the kernel or in a running server. The negative control is the disk
+    /// from before the workload, which the check has rightly rejected before. If such leftovers make it pass, they can
+    /// make any state pass.
     async fn used_forks_hide_losses(&self, control: &NegativeControl) -> Result<bool> {
         let NegativeControl::Failed { input, kind: CrashFailure::Check } = control else {
             return Ok(false);

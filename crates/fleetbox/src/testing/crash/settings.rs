@@ -1,6 +1,8 @@
 //! The settings for mounting and checking a crash state, and their conversion to and from a stored finding.
 //!
-//! They are separate from the other settings of a crash test because a replay needs them too, long after the test.
+//! A crash state is a disk that a power cut could leave, and a finding is a state that has failed the user's check.
+//! These settings are separate from the other settings of a crash test because a replay needs them too, long after the
+//! test.
 
 use std::time::Duration;
 

@@ -2,6 +2,9 @@
 //!
 //! A wrapper script, `guest/crash/command.sh`, runs the command at the disk's mount point. Errors show the user's
 //! command and its output, and hide the wrapper.
+//!
+//! A *mark* is a line with which the workload records that the program has acknowledged a change. The check is given
+//! the marks from before the crash.
 
 use super::agent::MARKS_FILE;
 use crate::api::vm::Vm;

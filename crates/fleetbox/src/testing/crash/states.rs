@@ -8,6 +8,9 @@
 //!
 //! Different points and subsets often leave the same disk, and each state costs a run of the check. Duplicates are
 //! therefore removed, with the help of [`ContentHashes`].
+//!
+//! A *mark* is a line with which the workload records that the program has acknowledged a change. Marks are events of
+//! the recording, like writes and flushes.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -50,7 +53,7 @@ pub(super) struct PowerCut {
 
 pub(super) struct StateEnumeration {
     /// The earliest power cut for each distinct pair of disk content and marks, in chronological order. This includes
-    /// the uncrashed disk: the positive control has checked it already, but without a restart.
+    /// the uncrashed disk, the one with every write. It has been checked before the search, but without a restart.
     pub cuts: Vec<PowerCut>,
     /// Whether the list contains every subset at every crash point.
     pub is_complete: bool,
@@ -157,6 +160,7 @@ impl StateRules<'_> {
                 }
                 points_with_subsets += 1;
 
+                // n units have 2^n subsets, including `All` and `None`.
                 let has_all_subsets = units <= ALL_SUBSETS_UNITS_MAX && losses.len() == 1 << units;
                 is_complete &= has_all_subsets;
             }

@@ -6,6 +6,10 @@
 //! A check that reads the system's logs needs extra care. A used fork has the log lines of earlier checks, and journald
 //! keeps using the old boot ID until it is restarted. Avoiding both is slow, so it is only done once the agent has seen
 //! a check read the logs.
+//!
+//! A *crash state* is one of the disk contents that a power cut could leave. A *fork* is a copy of the VM, restored
+//! from a snapshot, and is reused for many states. The search of its logs, the *health check*, may be deferred; its
+//! passes are *provisional* until then. To *retire* a fork is to run that health check and destroy it.
 
 use std::time::Duration;
 

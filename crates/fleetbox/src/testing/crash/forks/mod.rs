@@ -1,7 +1,8 @@
 //! The pool of forks in which a crash test checks its states. `check` runs one check in a fork, and the caller chooses
 //! the states.
 //!
-//! A fork is a VM restored from the snapshot that was taken after the setup. The pool takes two shortcuts:
+//! A state is one of the disk contents that a power cut could leave. A fork is a VM restored from the snapshot that was
+//! taken after the user's setup, and its *agent* is fleetbox's helper in the guest. The pool takes two shortcuts:
 //!
 //! - Starting a fork costs as much as many checks. So a fork is reused if its agent can release the disk and undo what
 //!   the check has left behind.
@@ -41,7 +42,8 @@ const PATH_BYTES_MAX: usize = 4096;
 /// After this many forks that could not be reused, the user is told why the test is slow.
 const DISCARDS_BEFORE_NOTICE: usize = 5;
 
-/// A crash state to check, and the marks to give to the check.
+/// A crash state to check, and the marks to give to the check: the lines that say which changes the program has
+/// acknowledged.
 #[derive(Clone)]
 pub(super) struct CheckInput {
     pub recording: RecordingId,
@@ -142,7 +144,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         check: CrashCheck<'c>,
         progress: &'a ProgressReporter,
     ) -> Self {
-        // A container keeps files and processes that the agent cannot undo.
+        // A container keeps files and processes that the agent cannot undo. With `real_boots`, the user has asked for a
+        // new, rebooted fork for each check.
         let is_reusable = !container::is_tested(&saved.settings) && !saved.settings.real_boots;
         Self {
             saved,
@@ -238,6 +241,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         let has_room = snapshot.engine.claim_memory(memory_mib, None).await?.value;
 
         let mut start = Box::pin(self.saved.fork_builder()?.start());
+        // A timeout does not cancel the start, which is only borrowed here. It is awaited again below.
         if has_room && let Ok(started) = tokio::time::timeout(SLOW_START, &mut start).await {
             return started;
         }
