@@ -1,7 +1,8 @@
 //! [`Capture`], the handle to a running packet capture.
 //!
-//! This process only opens the output file and passes its descriptor to the holder, which reads the frames and writes
-//! them. The capture lasts as long as the connection that requested it, so dropping the handle ends it.
+//! This process only opens the output file and passes its descriptor to the holder (the process that runs the cluster's
+//! network), which reads the frames and writes them. The capture lasts as long as the connection that requested it, so
+//! dropping the handle ends it.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! [`FaultGuard`], which keeps a network or disk fault active until it is healed or dropped.
 //!
-//! The holder applies the fault, and ties it to the connection that requested it. The guard owns that connection, so it
-//! needs no `Drop` code, and the fault also heals if this process is killed.
+//! The holder (the process that runs the cluster's VMs) applies the fault, and ties it to the connection that requested
+//! it. The guard owns that connection, so it needs no `Drop` code, and the fault also heals if this process is killed.
 
 use std::fmt;
 

@@ -69,7 +69,8 @@ pub async fn pull(
     hosts.make_image(None, |engine| pull_on(engine, reference, arch, false)).await
 }
 
-/// Pulls an image on one host. If `reference` is a local file and the host is remote, the file is uploaded first.
+/// Pulls an image on one host. If `reference` is a local file and the host is remote, the file is uploaded first. With
+/// `refresh`, the server is asked for a newer version of a cached image.
 async fn pull_on(engine: Engine, reference: &str, arch: Arch, refresh: bool) -> Result<ImageInfo> {
     let source = engine.send_image(FromCaller::argument(reference), arch).await?;
     let image = engine.pull(source.for_request(), arch, refresh).await?;

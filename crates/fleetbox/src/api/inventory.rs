@@ -2,7 +2,8 @@
 //! functions do the same on the default host.
 //!
 //! A `Host` can be a pool of several hosts. `HostPool::locate` finds the host that stores a name, and
-//! `HostPool::gather` collects the items of all hosts. Each result keeps its host's engine for later calls.
+//! `HostPool::gather` collects the items of all hosts. Each result keeps its host's *engine*, the object that manages
+//! that host's state directory, for later calls.
 
 use std::path::PathBuf;
 
@@ -112,10 +113,11 @@ pub fn unusable() -> Result<Vec<Unusable>> {
 /// over from abandoned cluster starts, empty clusters, stale memory reservations, incomplete images, and
 /// [unusable](crate::unusable) golden snapshots that have not been used for a week.
 ///
-/// There is usually nothing to remove. The kernel kills a dead holder's VMs and removes its interfaces. The holder
-/// cleans up when it exits, its warden cleans up if it is killed, and the `fleetbox` command cleans up before it
-/// inspects VMs. Leftovers only remain if both the holder and the warden were killed. Stopped VMs and files in use by a
-/// running process are left alone.
+/// There is usually nothing to remove. The *holder* is the process that runs a cluster's VMs, and its *warden* is its
+/// parent process. The kernel kills a dead holder's VMs and removes its interfaces. The holder cleans up when it exits,
+/// its warden cleans up if it is killed, and the `fleetbox` command cleans up before it inspects VMs. Leftovers only
+/// remain if both the holder and the warden were killed. Stopped VMs and files in use by a running process are left
+/// alone.
 ///
 /// # Errors
 /// Fails if the state directory cannot be read, or something in it cannot be removed.

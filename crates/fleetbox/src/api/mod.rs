@@ -1,7 +1,8 @@
 //! The public types of the library: hosts, VMs, clusters, snapshots and images.
 //!
 //! These types are handles. They never touch the state directory, which may be on another host. A call goes to an
-//! engine, to the cluster's holder, or over a session into the guest.
+//! *engine* (which manages one host's state directory), to the cluster's *holder* (the process that runs its VMs), or
+//! over a *session* (the SSH and agent connections) into the guest.
 //!
 //! - `host` chooses where VMs run. `inventory` and `unusable` find and list what is stored there.
 //! - `vm` and `cluster` start VMs and operate on them. `wait` waits for something to happen in a guest, and `health`

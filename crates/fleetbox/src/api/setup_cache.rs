@@ -1,4 +1,5 @@
-//! The cache of setup snapshots: finds a setup's current snapshot, or stores a new one. The callers run the setup.
+//! The cache of setup snapshots: finds a setup's current snapshot, or stores a new one. A *setup* prepares the VMs of a
+//! test, and later tests restore its snapshot instead of repeating it. The callers run the setup.
 //!
 //! A snapshot's name has two parts:
 //!
@@ -110,8 +111,9 @@ impl SetupKey {
             is_strict: setup.is_strict,
         };
 
-        // Each VM contributes two things. Its options select the family. The key of its golden snapshot covers what
-        // those options resolve to at present, such as the image's content, and a change there replaces the snapshot.
+        // Each VM contributes two things. Its options select the family. The key of its golden snapshot (the cached
+        // result of its first boot) covers what those options resolve to at present, such as the image's content, and a
+        // change there replaces the snapshot.
         let mut options = Vec::new();
         let mut golden_keys = Vec::new();
         for member in members {
@@ -123,11 +125,14 @@ impl SetupKey {
                 );
                 return Err(Error::refused(message, "call the function in each test"));
             }
+            // With this origin, `make_ready` only computes that key, and boots nothing.
             golden_keys.push(member.make_ready(Some(Origin::Golden)).await?);
 
+            // `FLEETBOX_NETWORK` overrides the builder's choice.
             let network = env::text(env::NETWORK)?.map_or(json!(request.network), Value::from);
             options.push(json!([spec, request.label, request.backend, network]));
-            // A setup that runs through the agent may lock SSH out, so tests that use SSH must not share it.
+            // A setup that runs its commands through the guest agent may lock SSH out, so tests that use SSH must not
+            // share it.
             if request.via == Via::Agent {
                 options.push(json!(request.via));
             }
@@ -184,6 +189,7 @@ impl SetupKey {
             }
             Err(e) if e.kind() == ErrorKind::NotFound => stale("its snapshot was removed"),
             Err(e) if e.kind() != ErrorKind::SnapshotUnusable => Err(e),
+            // Either its record is unusable, or the caller has just failed to restore it.
             _ => stale("its snapshot is damaged"),
         }
     }
@@ -319,8 +325,8 @@ pub fn setup_inputs(snapshot: &Snapshot) -> Result<Option<Vec<SetupInput>>> {
     }
 }
 
-/// Makes forks of the snapshot fail if its memory cannot be restored, instead of booting from its disk. Tests rely on
-/// the processes that the setup has started, so the setup must run again in that case.
+/// Makes forks (VMs started from the snapshot) fail if the saved memory cannot be restored, instead of booting from the
+/// saved disk. Tests rely on the processes that the setup has started, so the setup must run again in that case.
 fn require_memory(mut snapshot: Snapshot) -> Snapshot {
     snapshot.forking = Forking::Restore;
     snapshot

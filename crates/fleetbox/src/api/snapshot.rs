@@ -1,7 +1,11 @@
 //! [`Snapshot`], the handle to a saved VM or cluster: finding it, reading its properties and removing it.
 //!
 //! Saving and forking are in `vm/snapshot.rs` and `vm/fork.rs`, and in the files of the same names in `cluster/`. Most
-//! methods here are synchronous, so they block on the engine's operations with `now`.
+//! methods here are synchronous, so they use `now` to block on the operations of the engine, which manages the host's
+//! stored snapshots.
+//!
+//! A *fork* is a VM restored from a snapshot. A *golden* snapshot is one that fleetbox takes by itself after a first
+//! boot, so that later starts can skip booting.
 
 use std::borrow::Cow;
 use std::time::SystemTime;

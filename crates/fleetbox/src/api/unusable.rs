@@ -2,6 +2,8 @@
 //! unreadable.
 //!
 //! The ordinary handles need a readable record, so this one exists to list and remove such items.
+//!
+//! A *golden* snapshot is the cached result of a first boot, which a *warm start* restores instead of booting.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -80,6 +82,7 @@ impl Unusable {
                 let golden = self.kind == UnusableKind::Golden;
                 self.engine.remove_snapshot(SnapshotId { name: SafeFileName(alias), golden }).await
             }
+            // `false` means without force, so an image that is still in use is not removed.
             UnusableKind::Image => self.engine.remove_image(alias, false).await.map(drop),
         }
     }

@@ -19,7 +19,8 @@ pub struct LocalStreams {
     pub drained: bool,
 }
 
-/// Like [`Command::spawn`], for a command without a terminal. A signal that ends it may be reported as 128 plus its number.
+/// Like [`Command::spawn`], for a command without a terminal. A signal that ends it may be reported as 128 plus its
+/// number.
 pub(crate) async fn spawn(command: &Command, streams: LocalStreams) -> Result<Child> {
     Child::spawn(command, |request| adjust_request(request, streams)).await
 }
@@ -43,7 +44,8 @@ pub async fn hang_up(child: &mut Child) {
 fn adjust_request(request: &mut CommandRequest, streams: LocalStreams) {
     let redirection = if streams.merged { " 2>&1" } else { "" };
 
-    // The agent reports every signal by itself, so its commands only need the redirection.
+    // The guest agent, which runs commands without SSH, reports every signal by itself, so its commands only need the
+    // redirection.
     if let Some(AgentUse::Required(command)) = &mut request.agent {
         command.text.splice(0..0, format!("exec{redirection}\n").into_bytes());
         command.ends_with_caller = true;

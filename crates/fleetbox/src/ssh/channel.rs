@@ -50,7 +50,8 @@ impl ProgramChannel {
         Ok(Self { requests: RequestWriter { program, input }, messages, child })
     }
 
-    /// Lets the program exit by itself. Dropping the channel would send a command to end it.
+    /// Closes the program's input, and waits for it to exit by itself. Dropping the channel would instead run another
+    /// guest command to end it.
     pub(crate) async fn close(mut self) -> Result<()> {
         drop(self.requests);
         self.child.wait().await.map(drop)

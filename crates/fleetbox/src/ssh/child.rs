@@ -54,6 +54,7 @@ pub struct Child {
     running: RunningCommand,
     status: Option<ExitStatus>,
     session: Session,
+    /// The unique value in the command's environment by which signals find its processes.
     mark: CommandMark,
     limit_bytes: u64,
 }
@@ -173,6 +174,7 @@ impl Child {
         self.wait().await
     }
 
+    /// Closes the command's streams and then ends it, for a caller that no longer reads its output.
     pub(super) async fn hang_up(&mut self) {
         self.running.send(Control::HangUp);
         // The channel is closed, so the command's status never arrives.

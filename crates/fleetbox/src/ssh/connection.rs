@@ -1,4 +1,5 @@
-//! Makes one SSH connection to a guest: dials its sshd, checks the pinned host key, and logs in.
+//! Makes one SSH connection to a guest: dials its sshd, checks the pinned host key (the one that fleetbox generated for
+//! this VM), and logs in.
 //!
 //! A connection also remembers why it was lost, so that its commands can report the reason. `session` decides which
 //! commands use which connection.
@@ -194,8 +195,8 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
     };
     // With Nagle's algorithm every command would wait some 40 ms for a delayed acknowledgement.
     stream.set_nodelay(true).map_err(socket_error)?;
-    // The kernel drops a connection whose data stays unacknowledged for this long. The holder, which opened the socket,
-    // has set a limit that only suits short exchanges.
+    // The kernel drops a connection whose data stays unacknowledged for this long. The holder (the process that runs
+    // the cluster's VMs) opened the socket, and has set a limit that only suits short exchanges.
     set_unacked_timeout(std::os::fd::AsFd::as_fd(&stream), silence).map_err(socket_error)?;
     let socket = rustix::io::fcntl_dupfd_cloexec(&stream, 0).map_err(|e| socket_error(e.into()))?;
     let socket = SshSocketGuard(socket);
@@ -230,6 +231,8 @@ async fn dial_until_admitted(target: &SshTarget) -> Result<TcpStream> {
     loop {
         let stream = (target.dial)(SSH_PORT).await.map_err(|e| e.vm(&target.vm))?;
         if let Some(console) = &target.console {
+            // The guest's kernel has accepted a connection, so any panic message that its console has shown so far is
+            // ignored.
             console.mark_guest_alive();
         }
 

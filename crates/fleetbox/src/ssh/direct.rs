@@ -38,7 +38,8 @@ use crate::base::erased::task;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 
-/// Runs the command until it exits, or until `control` or `deadline` ends it. `running` explains the arguments.
+/// Runs the command until it exits, or until `control` or `deadline` ends it. `started` fires when the guest has
+/// accepted the command. `lost` tells the readers of its output that the streams were cut short.
 pub(super) async fn run(
     session: &Session,
     request: CommandRequest,
@@ -48,6 +49,7 @@ pub(super) async fn run(
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let wanted = channel_use(&request);
+    // If SSH fails, the guest agent, which needs no SSH, may be able to find the cause.
     let can_ask_agent = matches!(request.agent, Some(AgentUse::ToExplain));
     let CommandRequest { label, stdout, stderr, .. } = request;
 
@@ -126,6 +128,8 @@ pub(super) async fn run(
     }
 }
 
+/// A reader that may pause needs a connection of its own. `drained` promises that the reader never pauses, and `alone`
+/// requests a dedicated connection even if no output is streamed.
 fn channel_use(request: &CommandRequest) -> ChannelUse {
     let is_streamed =
         matches!(request.stdout, Sink::Stream(_)) || matches!(request.stderr, Sink::Stream(_));
@@ -144,7 +148,9 @@ struct PreparedChannel {
     is_command_held: bool,
 }
 
-/// Opens the channel for the command `text`, after a login check if `checks_login` is set.
+/// Opens the channel for the command `text`, after a login check if `checks_login` is set. That check finds out whether
+/// the user's groups or limits may have changed since the connection logged in. The command is *held*, started but
+/// waiting, until the check has passed.
 async fn prepare_channel(
     session: &Session,
     wanted: ChannelUse,
@@ -172,11 +178,14 @@ async fn prepare_channel(
 /// The state of a command that has been sent to the guest.
 struct ChannelTask<'a> {
     session: &'a Session,
+    /// The unique value in the command's environment by which signals find its processes.
     mark: CommandMark,
+    /// Removes what the login shell prints before the command starts.
     preamble: Preamble,
     label: &'a str,
     read: ChannelReadHalf,
     write: Arc<ChannelWriteHalf<Msg>>,
+    /// The command's slot on its connection.
     lease: Lease,
     stdout: Sink,
     stderr: Sink,

@@ -1,6 +1,7 @@
 //! Generates SSH key pairs, and reads and writes them in OpenSSH's formats.
 //!
-//! fleetbox uses one pair to log in, and another as each guest's pinned host key. Nothing here does I/O.
+//! fleetbox uses one pair to log in, and another as each guest's host key, which is *pinned*: no other key is accepted
+//! from that guest. Nothing here does I/O.
 
 use std::fmt;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,5 @@
-//! Notices that a live guest has locked SSH out, and asks its agent for the probable cause.
+//! Notices that a live guest has locked SSH out, and asks its agent for the probable cause. The agent is fleetbox's
+//! root process in the guest, and is reached without SSH.
 //!
 //! A firewall that drops packets closes no connection, so a command would wait for minutes. But a test may also block
 //! SSH for a while on purpose. A command is therefore only given up once `guest/agent/lockout.sh` finds nothing in the
@@ -28,7 +29,8 @@ const CAUSE_CHARS: usize = 300;
 /// How long the guest's kernel gets to accept the connection that checks a diagnosis.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const RESTARTED: &str = "sshd was restarting, and listens again";
-/// How long a fork's failed logins are ignored. Its sshd restarts to load the fork's new host key.
+/// How long the failed logins to a *fork*, a VM restored from a snapshot, are ignored. Its sshd restarts to load the
+/// fork's new host key.
 const FORK_GRACE: Duration = Duration::from_secs(3);
 /// How long a fork's logins are retried if something in the guest could still end the lockout.
 const FORK_GRACE_WHILE_CHANGING: Duration = Duration::from_secs(30);
@@ -46,7 +48,8 @@ impl LoginStage {
     /// `None` for errors that say nothing about the guest's configuration.
     fn from_error(error: &Error) -> Option<Self> {
         match error.kind() {
-            // The holder's error for an unreachable port has no kind of its own, so it is recognized by its message.
+            // The error for an unreachable port, which comes from the process that runs the VM, has no kind of its own,
+            // so it is recognized by its message.
             ErrorKind::Connect if error.message().starts_with("cannot connect to port") => {
                 Some(Self::Network)
             }

@@ -1,4 +1,5 @@
-//! Makes a command on a keeper's long-lived connection see the same settings as after a new login.
+//! Makes a command on a keeper's long-lived connection see the same settings as after a new login. A *keeper* is a
+//! background process that keeps an SSH connection open between CLI commands.
 //!
 //! sshd sets a user's groups, limits and environment once per connection, so after `usermod -aG` an old connection
 //! lacks the new group. The command's own shell therefore first runs `guest/commands/login_check.sh`, which prints the

@@ -1,7 +1,8 @@
 //! Fails a guest's running commands when its kernel panics.
 //!
 //! A dead kernel closes no connection, so the commands would otherwise wait for minutes. Each command therefore polls
-//! the guest's console for a panic message, and cuts off the session if the guest has also stopped responding.
+//! the guest's console for a panic message, and cuts off the session (all connections to that guest) if the guest has
+//! also stopped responding.
 
 use std::time::Duration;
 

@@ -25,7 +25,9 @@ pub(super) struct CommandRequest {
     pub text: Vec<u8>,
     /// `None` if the guest agent has no part in this command.
     pub agent: Option<AgentUse>,
+    /// The unique value in the command's environment by which signals find its processes.
     pub mark: CommandMark,
+    /// Removes what the login shell prints before the command starts.
     pub preamble: Preamble,
     /// The command as it is shown in errors and in the transcript.
     pub label: String,
@@ -40,7 +42,7 @@ pub(super) struct CommandRequest {
     pub drained: bool,
     /// Set for commands that fleetbox runs for itself.
     pub skips_transcript: bool,
-    /// Checks first that the connection's login is not stale. See `login_check`.
+    /// Checks first that the connection's login is not stale, as it is after a change to the user's groups or limits.
     pub checks_login: bool,
 }
 

@@ -1,7 +1,9 @@
 //! The background task behind each running command. It chooses the transport, and ends the command when the caller
 //! drops its handle.
 //!
-//! The three transports (`agent`, `kept` and `direct`) share an interface. Each takes the request and:
+//! There are three transports: the guest `agent`, a root process that needs no SSH; a *keeper* (`kept`), another
+//! process that keeps an SSH connection open; and this process's own connection (`direct`). They share an interface.
+//! Each takes the request and:
 //!
 //! - `control`, on which the caller sends [`Control`] messages. If it closes, the caller has dropped the command;
 //! - `started`, which the transport fires when the guest has accepted the command;
@@ -163,6 +165,8 @@ async fn dispatch(
         return kept::run(keeper, session, request, (control, started), lost).await;
     }
 
+    // A guest that blocks SSH closes no connection, so the command would wait for minutes. If the guest has an agent,
+    // `lockout::watch` asks it whether such a block is permanent.
     let watches_lockout = matches!(request.agent, Some(AgentUse::ToExplain));
     let mut command = pin!(unless_panicked(
         session,

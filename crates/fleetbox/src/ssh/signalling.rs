@@ -68,13 +68,14 @@ impl CommandMark {
 /// With one signal, this returns once it is sent. With several, the processes get [`EXIT_TIMEOUT`] to exit after each
 /// signal, and this returns when they are gone.
 pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signal]) -> Result<()> {
-    // The agent is tried first, because it runs the script as root without sudo.
+    // The guest agent, which needs no SSH, is tried first, because it runs the script as root without sudo.
     if let Ok(connection) = agent::dial(session, AGENT_TIMEOUT).await {
         let text = script_for_agent(mark, signals);
         let result = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;
         let output = result.map_err(|e| cannot_stop(session, &e.line()))?;
         return check_script_status(session, &output.status);
     }
+    // If another process keeps the SSH connection open for us, it sends the signals.
     if let Some(keeper) = session.dial_keeper().await? {
         let request = kept::KeeperRequest::Signal(mark.clone(), signals.to_vec());
         return kept::ask(keeper, &request).await.map_err(|e| e.vm(session.vm()));

@@ -1,5 +1,5 @@
-//! Builds a derived image: runs the recipe's steps in a temporary *build VM*, and has the engine save the disk after
-//! each step as a *layer*.
+//! Builds a derived image: runs the recipe's steps in a temporary *build VM*, and has the engine (which manages a
+//! host's images and VMs) save the disk after each step as a *layer*.
 //!
 //! Each layer is cached under a key that covers its step and all earlier ones. The build starts its VM from the last
 //! layer that is in the cache, and runs all remaining steps in that one VM. `guest` does the work inside it.
@@ -154,8 +154,8 @@ impl<'a> BuildPlan<'a> {
             Some(layer) => EngineImage::new(format!("{PREFIX}{}", self.steps[layer.index].key)),
             None => self.base_reference.clone(),
         };
-        // A golden snapshot of the base image is useful to other starts; a golden snapshot of an intermediate layer
-        // hardly ever is.
+        // A warm start saves the booted VM as a golden snapshot, which later starts restore instead of booting. That
+        // pays off for the base image, but hardly ever for an intermediate layer.
         let is_warm = last_cached.is_none();
         let image_digest = match last_cached {
             Some(layer) => layer.digest,
@@ -266,8 +266,10 @@ impl<'a> BuildPlan<'a> {
             return guest::restore_identity(vm).await;
         }
 
-        // With cloud-hypervisor, a disk cannot be copied while its VM runs. So the VM is stopped, and started again if
-        // there is another step. The hold keeps the holder process alive while it has no running VM.
+        // This backend (cloud-hypervisor) may not have written all of the guest's data to the disk's file, so the disk
+        // cannot be copied while the VM runs. So the VM is stopped, and started again if there is another step. The
+        // holder, the process that runs the VM, would exit once it has no running VM. The hold keeps it alive
+        // meanwhile.
         let _holder = self.engine.client(&vm.record().cluster).hold(None).await?;
         vm.stop_within(STOP_GRACE).await?;
         self.engine.take_layer(vm.id(), layer).await?;

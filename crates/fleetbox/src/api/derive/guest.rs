@@ -1,8 +1,8 @@
 //! The work inside the VM that builds a derived image: running a step and streaming its output, copying files as root,
 //! and removing the VM's identity from its disk while that disk is saved as a layer.
 //!
-//! The fake backend has no guest, and runs commands on the host. So the steps that change system files are skipped
-//! there.
+//! The fake backend, which fleetbox's own tests use, lacks the capability `guest`: it boots nothing, and runs commands
+//! on the host. So the steps that change system files are skipped there.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -89,6 +89,7 @@ pub(super) async fn run(
     let mut command = vm.command("sh");
     command.args(["-e", "-c", line]).envs(env.iter().cloned()).sudo();
     if vm.backend().capabilities().guest {
+        // On the fake backend, this would be the host's root directory.
         command.current_dir("/");
     }
     let mut child = command.spawn().await?;

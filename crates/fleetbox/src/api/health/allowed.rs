@@ -1,5 +1,5 @@
-//! Decides which findings of a health check do not fail a test: those that match one of the user's `allow_health`
-//! patterns, and those that are only a warning outside strict mode.
+//! Decides which findings of a health check (problems in a guest's logs) do not fail a test: those that match one of
+//! the user's `allow_health` patterns, and those that are only a warning outside strict mode.
 
 use std::sync::Arc;
 

@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sections::{self, Section};
 use crate::model::given_code::{GivenCode, GivenKernel, GivenModule, build_ids};
 
-/// The file in which the boot has saved the same sections as they were then. It is the last one in the guest's answer.
+/// The guest's *answer* is a series of named sections, mostly kernel files such as `/proc/modules`. The last section is
+/// this file, in which the boot saved its own copy of those sections.
 const AT_BOOT_SECTION: &str = "/run/fleetbox-modules/at-boot";
 /// `TAINT_OOT_MODULE`.
 const TAINT_OUT_OF_TREE: u64 = 1 << 12;
@@ -29,7 +30,8 @@ pub(super) struct BuildEvidence {
     now: Option<RunningCode>,
     /// What was loaded when the boot mounted the user's modules.
     at_boot: RunningCode,
-    /// By file name: whether each added module's file was read in this boot. Empty if the guest keeps no access times.
+    /// By file name: whether the file of each module that the user has added was read in this boot. Empty if the guest
+    /// keeps no access times.
     was_read: BTreeMap<String, bool>,
     /// The modules for which the kernel has traced a `module_load` event in this boot. `None` if it cannot trace that.
     accepted: Option<BTreeSet<String>>,
@@ -246,8 +248,9 @@ impl BuildEvidence {
         let other_at_boot = self.at_boot.other_build(module, given);
         let other_now = now.other_build(module, given);
 
-        // A module that was unloaded again no longer shows its build ID, so only indirect evidence is left. That does
-        // not count if another build of the module may have caused it.
+        // A module that was unloaded again no longer shows its build ID, so only indirect evidence is left. The log
+        // does not name a build, so it is ignored if another one was or is loaded. The access time belongs to the
+        // user's own file, so it is only ignored if another build was loaded both at boot and now.
         let was_unloaded = if other_at_boot.is_some() {
             other_now.is_none() && self.access_time_shows_load(module)
         } else {

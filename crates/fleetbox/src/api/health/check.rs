@@ -78,8 +78,8 @@ impl HealthCheck {
         Ok(Self::new(vm, vm.health_mark().await?, allowed))
     }
 
-    /// Like [`HealthCheck::begin`], for a VM that has only just started. This is faster for a fork, which can use the
-    /// mark that was saved in its snapshot.
+    /// Like [`HealthCheck::begin`], for a VM that has only just started. This is faster for a fork (a VM restored from
+    /// a snapshot), which can use the mark that was saved in its snapshot.
     pub(crate) async fn begin_on_new_vm(vm: &Vm, allowed: &AllowedHealth) -> Result<Self> {
         Ok(Self::new(vm, vm.take_health_mark(true).await?, allowed))
     }
@@ -120,8 +120,8 @@ impl HealthCheck {
     /// Such a check scans the boot at the end anyway, so an early scan only serves [`HealthCheck::crash_at_boot`]. It
     /// is skipped if the boot could not have survived a module's crash.
     pub async fn including_risky_boot(self) -> Result<Self> {
-        // In a plain lean boot, only init loads the user's modules, and the boot does not survive a crash of init. With
-        // the kernel argument `modules_load=`, another program loads modules too.
+        // In a plain lean boot (one without systemd), only init loads the user's modules, and the boot does not survive
+        // a crash of init. With the kernel argument `modules_load=`, another program loads modules too.
         let kernel = &self.vm.record().spec.kernel;
         if kernel.lean && !kernel.args.contains("load=") {
             Ok(self)
@@ -236,6 +236,7 @@ impl HealthCheck {
             // There is no such record. That is normal if the VM was destroyed, or if only its initrd is the user's.
             _ if !has_answered || spec.kernel.file.is_none() => return Ok(()),
             _ => {
+                // An earlier release of fleetbox has started the VM or serves its remote host, and kept no record.
                 let warning = "its kernel and modules are not verified, because an earlier release has read them";
                 unpoisoned(&self.own_code).warnings = vec![warning.to_owned()];
                 return Ok(());
@@ -243,8 +244,9 @@ impl HealthCheck {
         };
 
         let mut verdict = scan.builds.compare(&given);
-        // A fork has another host key than the VM that was given the builds. A snapshot is meant to keep its builds, so
-        // an outdated one is only a warning there.
+        // A fork (a VM restored from a snapshot) is recognized by its SSH host key, which differs from the key of the
+        // VM that was given the builds. A snapshot is meant to keep its builds, so an outdated one is only a warning
+        // there.
         let is_fork = given.host_key != self.vm.record().host_key;
         if is_fork {
             verdict.warnings.append(&mut verdict.outdated);

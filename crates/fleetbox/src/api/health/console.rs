@@ -1,7 +1,8 @@
 //! Reads a VM's serial console for the health check, including the output from before any power cycle.
 //!
-//! Each start of a VM gets a new console file, and the holder appends the old one to a second log of *earlier
-//! consoles*. A position in the console output therefore consists of the sizes of both logs.
+//! Each start of a VM gets a new console file, and the holder (the process that runs the VM) appends the old one to a
+//! second log of *earlier consoles*. A position in the console output therefore consists of the sizes of both logs. The
+//! check scans what follows its *mark*, the position at which it began.
 
 use std::ops::Range;
 use std::time::SystemTime;

@@ -61,7 +61,8 @@ enum LogPosition {
 }
 
 impl GuestPosition {
-    /// The beginning of this boot's journal. A lean guest has no journal, so its kernel log is used.
+    /// The beginning of this boot's journal. A lean guest boots without systemd and has no journal, so its kernel log
+    /// is used.
     pub(super) fn at_journal_start(vm: &Vm) -> Self {
         let log = if vm.record().is_lean() {
             LogPosition::Boot
@@ -80,8 +81,8 @@ fn health_command(vm: &Vm, script: Script) -> Command {
 
 /// Asks the guest where its logs end now.
 ///
-/// `is_new` says that the VM has only just started. If it is a fork, it may then answer with the mark that was saved
-/// just before its snapshot, which saves running journalctl.
+/// `is_new` says that the VM has only just started. If it is a fork (a VM restored from a snapshot), it may then answer
+/// with the mark that was saved just before its snapshot, which saves running journalctl.
 pub(super) async fn position(vm: &Vm, is_new: bool) -> Result<GuestPosition> {
     let mut command = health_command(vm, health::MARK);
     if !vm.has_capability(|can| can.guest) {
@@ -143,7 +144,7 @@ pub(super) async fn read(
         };
 
         match answer {
-            // The script was killed.
+            // The script was killed, so try again.
             Ok(output) if output.status.signal().is_some() => {}
             Ok(output) => {
                 let is_valid = scan_answer(&output.stdout, since, scan);

@@ -1,5 +1,6 @@
 //! Collects evidence about a hang. For a command that hangs in a live guest, that is the kernel stacks of its tasks.
-//! For a guest that does not answer at all, it is whether its agent or its kernel still responds.
+//! For a guest that does not answer at all, it is whether its agent (fleetbox's root process in the guest) or its
+//! kernel still responds.
 
 use std::time::Duration;
 
@@ -60,7 +61,8 @@ pub(super) async fn explain_silence(vm: &Vm) -> String {
             .to_owned();
     };
 
-    // The holder has diagnosed the failed connection, and its result is in the error.
+    // The holder, the host process that opens connections to the guest, has diagnosed the failed connection, and its
+    // result is in the error.
     let cause = error.hint_text().unwrap_or(error.message());
     if has_agent {
         format!(

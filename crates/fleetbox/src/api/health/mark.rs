@@ -50,7 +50,8 @@ impl Vm {
         self.take_health_mark(false).await
     }
 
-    /// With `is_new`, for a VM that has only just started, a fork may use the mark that was saved in its snapshot.
+    /// With `is_new`, for a VM that has only just started, a VM that was restored from a snapshot may use the mark
+    /// saved in that snapshot.
     pub(super) async fn take_health_mark(&self, is_new: bool) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console = console::position(self).await?;

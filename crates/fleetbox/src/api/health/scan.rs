@@ -1,4 +1,5 @@
-//! Collects the findings of a health check from the lines of a guest's logs. Nothing here does I/O.
+//! Collects the *findings* of a health check, problems such as an oops or a failed unit, from the lines of a guest's
+//! logs. Nothing here does I/O.
 //!
 //! One [`HealthScan`] is given the console, the journal and the kernel log in turn. The same problem usually appears in
 //! several of them, so equal findings are merged, and each source adds what it knows best: the time, the full call

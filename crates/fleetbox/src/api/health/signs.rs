@@ -93,7 +93,7 @@ const SIGNATURES: &[(Ailment, &[&str])] = &[
     (Ailment::IoError, &["BTRFS error (device "]),
     // `guest/container/control.sh` logs this.
     (Ailment::ContainerExit, &["fleetbox: the container exited with status "]),
-    // The holder writes this to the console.
+    // The holder, the host process that runs the VM, writes this to the console.
     (Ailment::UnexpectedReset, &[UNEXPECTED_RESET]),
     (Ailment::FailedUnit, &[": Failed with result '"]),
 ];

@@ -1,5 +1,8 @@
 //! Computes the digests by which a setup's inputs are compared, and finds the file that differs between two versions of
 //! an input.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,7 @@
 //! Turns the paths of a setup's inputs into the names that messages use, as in "src/main.c changed".
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::path::Path;
 

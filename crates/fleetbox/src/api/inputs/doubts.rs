@@ -1,4 +1,5 @@
-//! Keeps the setup cache correct when fleetbox cannot see everything that a setup reads.
+//! Keeps the setup cache correct when fleetbox cannot see everything that a setup reads. A *setup* prepares the VMs of
+//! a test. Its result is cached as a snapshot, with a *manifest* that lists the files and variables it depends on.
 //!
 //! A *doubt* is a reason to think that the recorded inputs are incomplete. It never fails a test, but makes the setup
 //! run again more often. There are two kinds:
@@ -131,7 +132,8 @@ impl ManifestProject {
             Err(reason) => return Some(reason),
         };
 
-        // Comparing the metadata first usually saves computing the digests of the files.
+        // The stamp is a digest of the metadata, and `memo` remembers the last one that matched. Comparing it first
+        // usually saves computing the digests of the files.
         let stamp = scan.stamp();
         if memo.is_unchanged(stamp.as_deref(), &self.digest) {
             return None;
@@ -244,7 +246,8 @@ impl DoubtRecorder {
 
     /// Turns the doubts into additional inputs or, where that is not possible, into a limit to the current test run.
     pub(super) fn finish(self, rules: &InputRules) -> RecordedDoubts {
-        // A program with unseen reads may be Ansible, which strict mode configures differently.
+        // A program with unseen reads may be Ansible, which fleetbox configures differently in strict mode (where
+        // warnings are errors).
         let depends_on_strict_mode = self.may_fail_if_strict || self.unseen.is_some();
         let stored = SetupDoubts {
             were_ignored: rules.are_inputs_complete,

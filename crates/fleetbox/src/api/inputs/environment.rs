@@ -5,6 +5,9 @@
 //! out. If such a variable is missing from the lists, that only costs a rerun of the setup.
 //!
 //! Each list consists of names separated by spaces. A trailing `*` matches any suffix.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

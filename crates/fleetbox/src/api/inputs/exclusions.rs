@@ -5,6 +5,9 @@
 //! - A pattern without a slash, such as `*.log`, matches a file name in any directory.
 //! - A pattern with a slash, such as `build/cache`, matches a path that starts at the working directory.
 //! - A pattern that begins with `$`, such as `$AWS_*`, matches variables.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! A setup's *manifest*: the digests of everything that the setup depended on when its snapshot was made.
+//! A setup's *manifest*: the digests of everything that the setup depended on when its snapshot was made. A *setup*
+//! prepares the VMs of a test, and its result is cached as that snapshot.
 //!
 //! The manifest is stored on the host that keeps the snapshot. Before a test reuses the snapshot,
 //! [`SetupManifest::stale_reason`] compares the manifest with the caller's present files and variables.
@@ -101,6 +102,7 @@ impl SetupManifest {
     fn stale_reason_from_doubts(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
         let Some(doubts) = &self.doubts else {
             // An old manifest says nothing about unseen reads or strict mode, so it only suffices if neither matters.
+            // Strict mode turns warnings into errors, which can make the same setup fail.
             if rules.are_inputs_complete && !rules.is_strict {
                 return None;
             }
@@ -134,7 +136,8 @@ impl ManifestPath {
             return Ok(None);
         }
 
-        // Comparing the metadata first usually saves reading the files.
+        // The stamp is a digest of the metadata, and `memo` remembers the last one that matched. Comparing it first
+        // usually saves reading the files.
         let scan = InputScan::new(&self.input, &rules.exclusions)?;
         let stamp = scan.stamp();
         if memo.is_unchanged(stamp.as_deref(), &self.digest) {

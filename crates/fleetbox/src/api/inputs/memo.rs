@@ -8,6 +8,9 @@
 //! The manifest is stored with the snapshot, which may be on a remote host, but the memo stays in the caller's state
 //! directory. Inodes and timestamps mean nothing to other callers, and a remote host must not be able to learn about
 //! the caller's files by naming them in a manifest. Losing the memo only costs time and detail, so errors are ignored.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! Tracks a setup's *inputs*: the host files and environment variables that it depends on.
 //!
-//! A setup's snapshot may only be reused while its inputs are unchanged, because a stale snapshot can make a broken
-//! test pass. Users do not declare every input, so fleetbox records them, much as a compiler writes a dependency file:
+//! A *setup* prepares the VMs of a test, and its result is cached as a snapshot. That snapshot may only be reused while
+//! its inputs are unchanged, because a stale snapshot can make a broken test pass. Users do not declare every input, so
+//! fleetbox records them, much as a compiler writes a dependency file:
 //!
 //! 1. While the setup runs, each read is reported to the `recorder`. The `rules` and their `exclusions` say which reads
 //!    count. The CLI uses `shell` to find out what a shell command is going to read.

@@ -1,11 +1,13 @@
-//! Records what a running setup reads, and turns that into the setup's manifest (the list of its inputs).
+//! Records what a running setup reads, and turns that into the setup's manifest (the list of its inputs). A *setup*
+//! prepares the VMs of a test. Its result is cached as a snapshot, and reused while those inputs are unchanged.
 //!
 //! Copies to a guest, the CLI's analysis of shell commands and its tracker in Python programs all report a
 //! [`SetupRead`] *before* the read happens. The recorder hashes the input then, and again when the setup has ended. If
 //! the two digests differ, the input changed while the setup ran, and the snapshot may contain either version.
 //!
 //! A setup also reads files that it has written itself. [`InputRecorder::finish`] separates these outputs from the real
-//! inputs. Reports that something may have been read unseen go to the [`DoubtRecorder`].
+//! inputs. Reports that something may have been read unseen go to the [`DoubtRecorder`], which can make the whole
+//! *project* an input: every file in the repository that git does not ignore.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -123,7 +125,8 @@ impl InputRecorder {
         &self.rules.environment
     }
 
-    /// Adds an input that is known before the setup runs. It must exist and be readable.
+    /// Adds an input that is known before the setup runs. It must exist and be readable. With `follows_links`, the
+    /// targets of its symlinks count too. They are tracked as an ordinary read, so they may be missing.
     pub(in crate::api) fn declare(&self, path: &Path, follows_links: bool) -> Result<()> {
         let input = InputPath { path: std::path::absolute(path)?, extent: InputExtent::Copy };
         let scan = InputScan::new(&input, &self.rules.exclusions)?;
@@ -219,7 +222,9 @@ impl InputRecorder {
                 doubts.outputs.built.insert(real_path);
             }
             // In `tar cf app.tar src && fleetbox cp app.tar vm:`, the command mentions app.tar while that still has its
-            // old content. Only the content at the time of the copy counts, so the copy replaces the mention.
+            // old content. Only the content at the time of the copy counts, so the copy replaces the mention. The
+            // mention has an entry of its own, because its extent is `Reachable` (with the targets of symlinks) rather
+            // than `Copy`.
             let mentioned = InputPath { extent: InputExtent::Reachable, ..input.clone() };
             let earlier_source = seen.get(&mentioned).map(|earlier| earlier.source);
             if earlier_source == Some(InputSource::Mentioned) {

@@ -1,5 +1,8 @@
 //! The settings that decide which files and variables count as inputs of a setup. The same settings apply when the
 //! inputs are recorded, and when they are compared before the setup's snapshot is reused.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use super::environment::SetupEnvironment;
 use super::exclusions::InputExclusions;

@@ -1,6 +1,9 @@
 //! Identifies the current *test run*: one invocation of the test runner, which may consist of many processes.
 //!
 //! If a setup's inputs cannot be compared, its snapshot is only shared within the test run that made it.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::sync::OnceLock;
 use std::time::SystemTime;

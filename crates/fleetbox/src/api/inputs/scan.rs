@@ -3,6 +3,9 @@
 //! This takes two steps, because reading files is slow. [`InputScan::new`] only collects the metadata of every file
 //! that counts. From that, [`InputScan::stamp`] computes a cheap digest that shows whether anything can have changed.
 //! Only if it can does a caller need [`InputScan::content`], which reads the files.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -4,6 +4,9 @@
 //! list. It understands only a subset of the shell's syntax. It never fails, but sets [`ShellScript::unknown_syntax`]
 //! for anything else, and the caller then assumes that the code may read any file. A command that was missed without
 //! that flag could leave a stale snapshot in the setup cache, so the parser sets the flag whenever it is unsure.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 /// How deeply subshells and substitutions may be nested.
 const NESTING_MAX: usize = 32;

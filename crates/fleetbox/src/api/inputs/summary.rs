@@ -1,5 +1,8 @@
-//! Turns a cached setup's manifest into the rows that `fleetbox snapshot inputs` prints: one for each thing that the
-//! setup depends on.
+//! Turns a cached setup's manifest (the stored list of its inputs) into the rows that `fleetbox snapshot inputs`
+//! prints: one for each thing that the setup depends on.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use serde::Serialize;
 

@@ -56,8 +56,8 @@ impl Vm {
         }
         stages.order_by_key(|stage| stage.stage);
 
-        // A fork is given its machine-id by fleetbox. If its console also lacks the kernel's start, it has not booted
-        // since it was restored, and the times describe the boot before the snapshot.
+        // A VM that is restored from a snapshot is given its machine-id by fleetbox. If its console also lacks the
+        // kernel's start, it has not booted since it was restored, and the times describe the boot before the snapshot.
         let has_kernel_stage = stages.iter().any(|stage| stage.stage == Stage::Kernel);
         let restored = self.record().machine_id.is_some() && !has_kernel_stage;
         Ok(BootReport { stages, units, cause: None, evidence: None, restored })

@@ -49,6 +49,7 @@ impl Vm {
             )));
         }
         self.require_capability("change a guest's clock", |can| can.clock)?;
+        // The program reads the jump in seconds, so the input has the exponent `e-3`.
         self.python(&CLOCK)
             .prefer_agent()
             .args(["jump", &BEFORE_JUMP.code()])

@@ -209,13 +209,14 @@ fn requested_path<'a>(entry: &'a [u8], endings: &[&str]) -> Option<&'a str> {
 
 /// Atomically creates or replaces `file`, a relative path below `host_dir`, and creates any missing directories.
 ///
-/// A guest with a live mount can create a symlink there at any moment. So the parent directory is opened without
-/// following links, and all later calls are relative to that descriptor. The final rename replaces a link at `file`
-/// itself, rather than writing through it.
+/// A guest that has this directory mounted can create a symlink there at any moment. So the parent directory is opened
+/// without following links, and all later calls are relative to that descriptor. The final rename replaces a link at
+/// `file` itself, rather than writing through it.
 fn replace_file(host_dir: &Path, file: &Path, content: &[u8]) -> io::Result<()> {
     // Joining turns an empty path into the current directory, and leaves an absolute path as it is.
     let host_dir = Path::new(".").join(host_dir);
     std::fs::DirBuilder::new().recursive(true).create(&host_dir)?;
+    // `true` creates the missing directories below `host_dir`.
     let (dir, name) = nofollow::parent_below(&host_dir, file, true)?;
 
     let temp_name = format!(".fleetbox-{}", random::hex::<8>().map_err(io::Error::other)?);

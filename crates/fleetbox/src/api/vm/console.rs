@@ -1,8 +1,8 @@
 //! Reads and writes a guest's serial console, either as a whole log or interactively through [`Console`].
 //!
-//! Input goes through the holder. Output is read by polling the console's log file, and each reader keeps its own
-//! offset. A reader that stalls therefore holds up neither the guest nor other readers. The output is untrusted, and
-//! nothing here prints it.
+//! Input goes through the holder, the process that runs the VM. Output is read by polling the console's log file, and
+//! each reader keeps its own offset. A reader that stalls therefore holds up neither the guest nor other readers. The
+//! output is untrusted, and nothing here prints it.
 
 use std::time::{Duration, Instant};
 

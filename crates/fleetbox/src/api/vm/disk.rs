@@ -1,7 +1,8 @@
 //! Injects disk faults into a [`Vm`]: a slow or failing disk ([`VmDisk`]), and a full file system ([`Vm::fill_disk`]).
 //!
-//! An *impairment* is a set of limits and errors for one disk. This file validates it and sends it to the holder, whose
-//! backend applies it. Filling a disk needs no backend: a script in the guest allocates a large file.
+//! An *impairment* is a set of limits and errors for one disk. This file validates it and sends it to the holder (the
+//! process that runs the VM), whose backend applies it. Filling a disk needs no backend: a script in the guest
+//! allocates a large file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -170,6 +171,7 @@ impl VmDisk {
         let name = if name == ROOT { None } else { Some(name) };
         let fault =
             FaultKind::Disk { vm: vm.name().to_owned(), disk: impairment, name, controller };
+        // `None`: a disk fault is not tied to one of the cluster's networks.
         let guard = FaultGuard::cause(vm.inner.client.clone(), fault.clone(), None)
             .await
             .map_err(|e| vm.label_error(e))?;
@@ -238,8 +240,8 @@ impl Vm {
         }
     }
 
-    /// Returns the names of the VM's attached durable disks. Fails if there are none, or if `required` is not among
-    /// them.
+    /// Returns the names of the VM's attached durable disks, which lose their unflushed writes in a power cut. Fails if
+    /// there are none, or if `required` is not among them.
     pub(crate) async fn durable_disks(&self, required: Option<&str>) -> Result<Vec<String>> {
         self.require_capability("lose unflushed writes", |can| can.disk_loss)?;
         let record = self.current_record().await?;

@@ -1,7 +1,7 @@
 //! Attaches, detaches and grows the disks of a running [`Vm`].
 //!
-//! The engine changes the disk files and the VM's hardware. This file then does the guest's part: it waits for a new
-//! device to appear, or grows the partition and file system.
+//! The engine, which manages the VM's host, changes the disk files and the VM's hardware. This file then does the
+//! guest's part: it waits for a new device to appear, or grows the partition and file system.
 
 use std::time::Duration;
 

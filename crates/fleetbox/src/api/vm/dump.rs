@@ -1,7 +1,7 @@
 //! [`Vm::dump_memory`], which saves a guest's memory for a kernel debugger.
 //!
-//! This process creates the file, and passes its descriptor to the holder, which has the VMM fill it. Nothing here
-//! reads the dump.
+//! This process creates the file, and passes its descriptor to the holder (the process that runs the VM), which has the
+//! VMM fill it. Nothing here reads the dump.
 
 use std::os::fd::AsFd;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Reads the logs and properties of a [`Vm`] that help to investigate a failure.
 //!
-//! Everything comes from the host's files through the engine. Nothing here contacts the guest, so it also works for a
-//! VM that has hung or stopped.
+//! Everything comes from files on the VM's host, through the engine that manages that host. Nothing here contacts the
+//! guest, so it also works for a VM that has hung or stopped.
 
 use super::Vm;
 use crate::base::error::Result;
@@ -43,7 +43,7 @@ impl Vm {
         self.engine().console_tail(self.id()).await.unwrap_or_else(|e| format!("(no console: {e})"))
     }
 
-    /// The properties that the VM was created with, as labels and values for the failure bundle.
+    /// The properties that the VM was created with, as labels and values for the logs that a failed test leaves.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let record = &self.inner.record;
         vec![

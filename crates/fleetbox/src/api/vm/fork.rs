@@ -30,7 +30,8 @@ impl Snapshot {
         Ok(builder.restored(&member.record.spec, origin))
     }
 
-    /// Returns the origin of a start request that forks the saved VM `vm`. Fails for a golden snapshot.
+    /// Returns the `Origin` that tells a start to restore the saved VM `vm`. Fails for a golden snapshot, which
+    /// fleetbox takes by itself to speed up later starts.
     pub(crate) fn origin(&self, vm: &Name) -> Result<Origin> {
         if self.is_golden() {
             return Err(Error::refused(

@@ -1,7 +1,8 @@
 //! [`VmInfo`] and [`State`], the read-only description of a VM that `Vm::info` and `fleetbox ls` return.
 //!
-//! The configuration comes from the VM's stored record, and the state from its holder. The serialized field names are
-//! the CLI's JSON output, so they must not change. Nothing here does I/O.
+//! The configuration comes from the VM's stored record, and the state from its holder (the process that runs the
+//! cluster's VMs). The serialized field names are the CLI's JSON output, so they must not change. Nothing here does
+//! I/O.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;

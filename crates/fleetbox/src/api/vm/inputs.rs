@@ -1,7 +1,8 @@
 //! Connects a VM to the [`InputRecorder`] of the setup that is preparing it.
 //!
-//! A setup's snapshot may only be reused while the host files that the setup used are unchanged. So every method that
-//! sends a host file to a guest calls [`InputRecorder::note_copy`], which does nothing outside a setup.
+//! A *setup* prepares the VMs of a test, and its result is cached as a snapshot. That snapshot may only be reused while
+//! the host files that the setup used are unchanged. So every method that sends a host file to a guest calls
+//! [`InputRecorder::note_copy`], which does nothing outside a setup.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! Checks whether a guest accepts a new SSH login.
 //!
-//! A setup can break logins without noticing, because its own connection is already open. Every fork of its snapshot
-//! needs a new login, so this check runs at the end of a setup.
+//! A *setup* prepares a VM, which is then saved as a snapshot for tests to restore. It can break logins without
+//! noticing, because its own connection is already open. Every VM restored from the snapshot needs a new login, so this
+//! check runs at the end of a setup.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,7 @@ const SSHD_RESTART_GRACE: Duration = Duration::from_secs(10);
 impl Vm {
     /// Runs a command over a new SSH connection, and retries for a few seconds if sshd may only be restarting.
     pub(crate) async fn try_new_login(&self) -> Result<()> {
+        // The fake backend has no guest whose logins a setup could break.
         if !self.has_capability(|can| can.guest) {
             return Ok(());
         }
@@ -47,7 +49,7 @@ fn is_worth_retrying(error: &Error, needs_login: bool) -> bool {
     if error.kind() == ErrorKind::CommandFailed {
         return false;
     }
-    // A VM that is used through the agent may have locked SSH out on purpose. It is only worth the delay if the agent
-    // has seen that sshd was restarting.
+    // A VM that is used through the guest agent, which runs commands without SSH, may have locked SSH out on purpose.
+    // It is only worth the delay if the agent has seen that sshd was restarting.
     needs_login || lockout::was_restart(error)
 }

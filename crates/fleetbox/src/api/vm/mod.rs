@@ -8,9 +8,9 @@
 //!   sockets.
 //! - The *session* runs commands and copies in the guest, over SSH or through the guest agent.
 //!
-//! A typical method checks a capability of the backend with `Vm::require_capability`, makes its request, and adds the VM's label to
-//! any error with `Vm::label_error`. A handle that started its VM also owns a *hold*: a connection to the holder that keeps a
-//! VM running unless it is detached.
+//! A typical method checks a capability of the backend with `Vm::require_capability`, makes its request, and adds the
+//! VM's label to any error with `Vm::label_error`. A handle that started its VM also owns a *hold*: a connection to the
+//! holder that keeps a VM running unless it is detached.
 //!
 //! A VM's life begins in `builder`, or in `fork` for a saved VM. From there:
 //!
@@ -157,8 +157,8 @@ impl Vm {
     /// Creates a handle from a VM's record. It has no hold, so it does not keep the VM running.
     pub(super) fn found(engine: &Engine, record: VmRecord) -> Result<Self> {
         // Without a hold, nothing would tell the session that the VM has stopped, and its commands would wait for a
-        // guest that is gone. A `UnheldVmWatch` cuts off the connections instead. The watch and the session refer to each
-        // other, so the watch gets its session afterwards.
+        // guest that is gone. An `UnheldVmWatch` cuts off the connections instead. The watch and the session refer to
+        // each other, so the watch gets its session afterwards.
         let watch =
             Arc::new(UnheldVmWatch::new(engine.client(&record.cluster), record.name.clone()));
         let session = engine.session(&record, Some(watch.clone()))?.with_via(Via::from_env()?);

@@ -1,8 +1,8 @@
 //! Connects the host to a [`Vm`]'s network: TCP and UDP sockets, forwarded ports and packet captures. It also looks up
 //! addresses, and unplugs, attaches and detaches NICs.
 //!
-//! Guests are on a private network to which this process has no route. So the holder opens each socket inside that
-//! network, and passes its file descriptor back.
+//! Guests are on a private network to which this process has no route. So the holder (the process that runs the
+//! cluster's VMs) opens each socket inside that network, and passes its file descriptor back.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;

@@ -3,6 +3,9 @@
 //! Stopping ends the VMM, so [`Vm::power_on`] is a new start whose result is attached to the existing handle. A reboot
 //! or reset stays within the same VMM, and counts as complete once the guest responds with a new boot ID. Nothing here
 //! creates or destroys a VM.
+//!
+//! The *holder* is the process that runs the cluster's VMs. A handle's *hold* is its connection to the holder, which
+//! keeps the VM running. A *detached* VM keeps running without any hold.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -108,6 +111,7 @@ impl Vm {
         self.durable_disks(None).await?;
 
         let vms = vec![self.id().name];
+        // With `false`, the VM stays off instead of booting again when this request ends.
         self.inner
             .client
             .power_cut(vms, Some(seed), false)
@@ -138,6 +142,7 @@ impl Vm {
         // A start would create a VM that does not exist, so check that it has not been destroyed.
         self.engine().find(self.id().name).await?;
 
+        // A start with `detached` would also detach a VM that is already running, so it is only set for a stopped one.
         let detached =
             self.inner.detached.load(Ordering::Relaxed) && self.state().await? == State::Stopped;
         let request = self.builder_for_restart().detached(detached).request()?;
@@ -196,7 +201,7 @@ impl Vm {
         };
         self.save_findings().await;
 
-        // A lean guest has no systemd. Its init reboots on SIGINT.
+        // A lean guest boots without systemd. Its small init reboots on SIGINT.
         let line = if self.record().is_lean() { "kill -INT 1" } else { "systemctl reboot" };
         let outcome = self.command("sh").args(["-c", line]).sudo().prefer_agent().output().await;
         // A shutdown that has begun may kill the command with a signal (a code from 128), or close the connection

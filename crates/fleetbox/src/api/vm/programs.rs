@@ -29,7 +29,8 @@ pub fn guest_script(vm: &Vm, script: Script) -> Command {
     vm.script(script)
 }
 
-/// Returns a command that runs a script as root, through the agent if there is one, with limits on time and output.
+/// Returns a command that runs a script as root, through the guest agent (which needs no SSH) if there is one, with
+/// limits on time and output.
 pub fn root_script(vm: &Vm, script: Script) -> Command {
     let mut command = vm.script(script);
     command

@@ -2,6 +2,9 @@
 //!
 //! A *mark* is a line of text that the holder inserts between the writes, to show how far a workload had got. Crash
 //! tests add marks through the `Vm` methods here. Nothing here reads a recording.
+//!
+//! A *durable* disk loses its unflushed writes in a power cut. The *holder*, the process that runs the VM, serves that
+//! disk and writes the recording.
 
 use std::path::Path;
 

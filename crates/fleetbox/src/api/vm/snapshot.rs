@@ -1,7 +1,7 @@
 //! Saves running VMs as a [`Snapshot`], and reverts a [`Vm`] to its snapshot.
 //!
-//! The engine does both. It gets the handles' sessions, so that it can use their connections to the guests. Creating
-//! new VMs from a snapshot is in `fork`.
+//! The engine, which manages the VM's host, does both. It gets the handles' sessions, so that it can reuse their
+//! connections to the guests. Creating new VMs from a snapshot is in `fork`.
 
 use std::slice;
 
@@ -31,6 +31,7 @@ impl Vm {
     /// - [`ErrorKind::Unsupported`] if the backend lacks [`Capabilities::snapshot`](crate::Capabilities).
     /// - [`ErrorKind::NoSpace`] if there is not enough disk space.
     pub async fn snapshot(&self, name: &str) -> Result<Snapshot> {
+        // `false`: the snapshot is of a single VM, not of a whole cluster.
         save(self.engine(), slice::from_ref(self), false, name)
             .await
             .map_err(|e| self.label_error(e))

@@ -1,4 +1,5 @@
-//! Lets a test's health check read a guest's logs before a reboot, stop or revert loses them.
+//! Lets a test's health check read a guest's logs before a reboot, stop or revert loses them. The *health check*
+//! searches those logs for problems, such as a kernel oops.
 //!
 //! The health check registers itself on the VM as a [`LogWatcher`]. Each method that is about to lose logs first calls
 //! [`Vm::save_findings`], which does nothing outside a test.
@@ -37,8 +38,8 @@ impl Vm {
 /// Runs the health checks before a power cut or reset loses the journals of these guests.
 ///
 /// That takes a moment, in which a program could finish a write or sync it late, and so hide a lost write. All checks
-/// are therefore skipped where the exact instant of the cut matters: if any of the VMs has a durable disk, or while one
-/// of the test's commands is running.
+/// are therefore skipped where the exact instant of the cut matters: if any of the VMs has a durable disk (one that
+/// loses its unflushed writes), or while one of the test's commands is running.
 pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
     for vm in vms {
         let is_watched = vm.watcher().is_some();
@@ -51,8 +52,9 @@ pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
         }
     }
 
-    // A lean guest has no journal to lose, and its console log survives the cut, so it needs no check now. The
-    // exception is a guest with the user's own kernel or modules, for which the console alone is not enough.
+    // A lean guest boots without systemd, so it has no journal to lose. Its console log survives the cut, so it needs
+    // no check now. The exception is a guest with the user's own kernel or modules, for which the console alone is not
+    // enough.
     let loses_evidence =
         |vm: &&Vm| !vm.record().is_lean() || vm.record().spec.has_own_kernel_code();
     join_all(vms.iter().filter(loses_evidence).map(Vm::save_findings)).await;

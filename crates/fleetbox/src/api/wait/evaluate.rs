@@ -14,7 +14,8 @@ use crate::base::erased::task::TaskSet;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::timeouts;
 
-/// Waits for up to `limit` until the condition is met. In a test, the wait is one entry in the transcript.
+/// Waits for up to `limit` until the condition is met. In a test, the wait is one entry in the transcript, the list of
+/// operations that a failed test shows.
 pub(super) async fn wait(vm: &Vm, condition: &Condition, limit: Duration) -> Result<()> {
     condition.validate().map_err(|e| vm.label_error(e))?;
     let transcript_entry = vm.session().note(&format!("wait for {condition}"));
@@ -24,6 +25,7 @@ pub(super) async fn wait(vm: &Vm, condition: &Condition, limit: Duration) -> Res
         Ok(outcome) => outcome.map_err(|e| condition.wrap_error(e)),
         Err(_) => Err(timeout_error(condition, limit, &seen)),
     };
+    // If a container did not become healthy, the error shows the end of its log.
     let outcome = match (outcome, &condition.0) {
         (Err(e), ConditionKind::Healthy) => Err(Box::pin(vm.container().with_log(e)).await),
         (outcome, _) => outcome,
@@ -138,7 +140,8 @@ async fn wait_for_group(
     vm: &Vm,
     seen: &LastSeen,
 ) -> Result<()> {
-    // Each condition gets its own observation, so that a timeout can report all of them.
+    // Each condition gets its own observation (what its last check saw instead of the wanted state), so that a timeout
+    // can report all of them.
     let observations: Vec<LastSeen> = conditions.iter().map(|_| LastSeen::default()).collect();
     let mut tasks = TaskSet::new();
     for (condition, observation) in conditions.iter().zip(&observations) {

@@ -4,6 +4,8 @@
 //! Units, files and the journal use a *check script* (`guest/wait/`), which repeats its check in the guest, so that one
 //! SSH channel serves many checks. The script exits as soon as it has an answer. Otherwise it gives up after a few
 //! seconds and prints what it saw last, and the host runs it again. The other conditions run one command per check.
+//! What a check saw instead of the wanted state is its *observation*. It is stored in `seen`, for the error after a
+//! timeout.
 
 use std::time::Duration;
 
@@ -46,8 +48,9 @@ async fn run_check_script(
     args: &[&str],
     seen: &LastSeen,
 ) -> Result<Output> {
-    // The script prefers the agent, which starts long before sshd. If the caller's commands use SSH, a wait could then
-    // end during a boot, and the next command would be refused. The argument "ssh" makes the script wait for sshd too.
+    // The script prefers to run through the guest agent, which needs no SSH and starts long before sshd. If the
+    // caller's commands use SSH, a wait could then end during a boot, and the next command would be refused. The
+    // argument "ssh" makes the script wait for sshd too.
     let has_agent = vm.record().agent == AgentState::Running;
     let next_via = if has_agent && vm.session().via() == Via::Ssh { "ssh" } else { "" };
 

@@ -1,5 +1,5 @@
 //! Waits for the conditions that the host can check without running anything in the guest: an open port, an HTTP
-//! status, and a line on the console.
+//! status, and a line on the console. Each check stores what it saw instead in `seen`, for the error after a timeout.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Runs one command on a connection to the guest agent, with the same limits and ways to end it as over SSH.
+//! Runs one command on a connection to the guest agent, with the same limits and ways to end it as over SSH. The agent
+//! is fleetbox's root process in each guest.
 //!
 //! The agent's protocol has no frame that stops a command. As over SSH, a second command sends the signals (see
-//! `signalling`), while this connection is read on until the exit status arrives.
+//! `signalling`). It finds the processes by the command's *mark*, a unique value in their environment. Meanwhile we
+//! keep reading this connection until the exit status arrives.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,7 +78,8 @@ impl AgentOutputReceiver<'_> {
     }
 }
 
-/// Runs the command until it exits, or until `control` or `deadline` ends it. `running` explains the arguments.
+/// Runs the command until it exits, or until `control` or `deadline` ends it. `started` fires when the guest has
+/// accepted the command. `lost` tells the readers of its output that the streams were cut short.
 pub(in crate::ssh) async fn run(
     session: &Session,
     (connection, command): (AgentConnection, AgentCommand),
@@ -90,8 +93,10 @@ pub(in crate::ssh) async fn run(
     let user = match &command.user {
         AgentUser::Login => &login,
         AgentUser::Other(user) => user,
+        // An empty name means root, without relying on the guest's accounts.
         AgentUser::Fleetbox => "",
     };
+    // The agent runs this script if the connection closes before the command has exited, as when the caller is killed.
     let on_hang_up = if command.ends_with_caller {
         signalling::script_for_agent(&mark, &[Signal::Term, Signal::Kill])
     } else {
@@ -126,6 +131,7 @@ pub(in crate::ssh) async fn run(
         never = send_all(&mut writer, start_frame, input, resizes) => match never {},
         stop = wait_for_stop(&mut control, &resize_frames) => stop,
         error = deadline => CommandStop::Failed(error),
+        // The session was reset or closed, for example because the VM has stopped.
         Ok(()) = cut_offs.changed() => return Err(connection_lost(session, &label, &cut_offs.borrow())),
     };
 
@@ -212,8 +218,8 @@ async fn wait_for_stop(
     }
 }
 
-/// Sends the start frame, and then the input and terminal resizes. This never returns: if the connection fails, its
-/// reader reports reason.
+/// Sends the start frame, and then the input and terminal resizes. This never returns: if the connection fails, the
+/// reading side reports the reason.
 async fn send_all(
     writer: &mut OwnedWriteHalf,
     start_frame: BytesMut,

@@ -1,4 +1,5 @@
-//! Connects to the guest agent, and decides how long to wait for one that does not answer.
+//! Connects to the guest agent (fleetbox's root process in each guest, which runs commands without SSH), and decides
+//! how long to wait for one that does not answer.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -157,7 +158,8 @@ pub(in crate::ssh) async fn dial(session: &Session, timeout: Duration) -> Result
 }
 
 fn is_transient(kind: ErrorKind) -> bool {
-    // The holder reports a conflict while it replaces the VMM during a reboot.
+    // The holder, the host process that opens the connection for us, reports a conflict while it replaces the VMM
+    // during a reboot.
     matches!(kind, ErrorKind::Connect | ErrorKind::ConnectionLost | ErrorKind::Conflict)
 }
 
@@ -175,6 +177,7 @@ async fn attempt(session: &Session, target: &SshTarget) -> Result<AgentConnectio
         return Err(wire::invalid_reply());
     }
     if let Some(console) = &target.console {
+        // The guest has answered, so any panic message that its console has shown so far is ignored.
         console.mark_guest_alive();
     }
     Ok(AgentConnection { replies, writer, login: target.user.clone(), cut_offs })

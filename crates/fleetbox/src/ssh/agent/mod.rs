@@ -1,8 +1,9 @@
 //! Runs commands through the guest agent, which needs none of the guest's network, sshd, accounts or sudo.
 //!
-//! Each command gets a TCP connection of its own over the control channel. `running` decides from the request's
-//! [`AgentUse`] whether to try the agent, `dial` connects and waits for the greeting, and `command` exchanges the frames
-//! of `wire` until the command has exited. The guest's side is in `guest/agent/`.
+//! Each command gets a TCP connection of its own over the control channel, a hidden NIC that only the host can reach.
+//! `running` decides from the request's [`AgentUse`] whether to try the agent, `dial` connects and waits for the
+//! greeting, and `command` exchanges the frames of `wire` until the command has exited. The guest's side is in
+//! `guest/agent/`.
 
 mod command;
 mod dial;
@@ -50,13 +51,15 @@ pub(super) enum AgentUse {
     ToExplain,
 }
 
-/// A command for the agent. Unlike the text for SSH, its text neither calls sudo nor prints a mark for `preamble`.
+/// A command for the agent. Unlike the text for SSH, its text neither calls sudo nor prints a marker to separate the
+/// login shell's output from the command's.
 #[derive(Serialize, Deserialize)]
 pub(super) struct AgentCommand {
     #[serde(with = "crate::base::base64")]
     pub text: Vec<u8>,
     pub user: AgentUser,
-    /// Whether the agent ends the command if its caller is killed. Over SSH, the keeper does that.
+    /// Whether the agent ends the command if its caller is killed. Over SSH, the keeper (the background process that
+    /// keeps the connection open) does that.
     pub ends_with_caller: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The frames on a connection to the guest agent, and the parser for those that the agent sends.
+//! The frames on a connection to the guest agent (the root process that runs commands in a guest without SSH), and the
+//! parser for those that the agent sends.
 //!
 //! A frame is one byte for its kind, four big-endian bytes for its length, and its content.
 //!

@@ -83,7 +83,8 @@ pub struct Command {
     pub(super) shown_as: Option<String>,
 }
 
-/// Who needs the command, which decides whether it uses the guest agent.
+/// Who needs the command, which decides whether it uses the guest agent, the root process that runs commands without
+/// SSH.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// A user's command. It uses the session's transport, and if SSH fails, the agent is asked for the cause.
@@ -185,8 +186,8 @@ impl Command {
 
     /// Sets the working directory, which must be an absolute guest path. Default: the user's home directory. With
     /// [`Command::sudo`], the directory is entered as root. If it cannot be entered, [`Command::output`] and
-    /// [`Command::status`] return [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath), and a spawned command exits
-    /// with code 1.
+    /// [`Command::status`] return [`ErrorKind::InvalidPath`](crate::ErrorKind::InvalidPath), and a spawned command
+    /// exits with code 1.
     pub fn current_dir(&mut self, dir: impl AsRef<OsStr>) -> &mut Self {
         self.current_dir = Some(bytes(dir));
         self
@@ -198,8 +199,8 @@ impl Command {
     }
 
     /// Runs the command as another user, given by name or as `#UID`. Over SSH this uses `sudo -n`; the
-    /// [agent](Command::via) needs no sudo. Variables set with [`Command::env`] are preserved, and the default directory
-    /// is still the login user's home.
+    /// [agent](Command::via) needs no sudo. Variables set with [`Command::env`] are preserved, and the default
+    /// directory is still the login user's home.
     pub fn user(&mut self, user: impl Into<String>) -> &mut Self {
         self.user = Some(user.into());
         self
@@ -208,8 +209,8 @@ impl Command {
     /// Chooses how the command reaches the guest. Default: the same as its [VM handle](crate::Vm::via).
     ///
     /// With [`Via::Agent`] it runs even if the guest has broken its network, sshd, PAM or sudo. It gets no login
-    /// session, so `pam_limits` and `XDG_RUNTIME_DIR` do not apply, and no shell startup file is read. The command fails
-    /// with [`ErrorKind::Unsupported`] if the VM has no agent.
+    /// session, so `pam_limits` and `XDG_RUNTIME_DIR` do not apply, and no shell startup file is read. The command
+    /// fails with [`ErrorKind::Unsupported`] if the VM has no agent.
     ///
     /// ```no_run
     /// # async fn example(vm: fleetbox::Vm) -> fleetbox::Result<()> {
@@ -351,6 +352,7 @@ impl Command {
 
     /// Fails if the program never ran because the shell could not enter the working directory.
     async fn check_directory_was_entered(&self, status: &ExitStatus) -> Result<()> {
+        // A wrapper gets the directory as an option, so the shell text has no `cd` then.
         if status.code() != Some(1) || self.current_dir.is_none() || self.wrapper.is_some() {
             return Ok(());
         }
@@ -409,8 +411,8 @@ impl Command {
         Child::spawn(self, |request| request.drained = true).await
     }
 
-    /// Marks a command that fleetbox runs for itself. It stays out of the transcript, and its output is in English
-    /// whatever the guest's locale.
+    /// Marks a command that fleetbox runs for itself. It stays out of the transcript (the list of a test's commands),
+    /// and its output is in English whatever the guest's locale.
     pub(crate) fn for_fleetbox(&mut self) -> &mut Self {
         self.skip_transcript().env("LC_ALL", "C")
     }

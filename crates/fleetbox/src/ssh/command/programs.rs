@@ -38,7 +38,8 @@ impl Command {
         command
     }
 
-    /// Connects to the program that was listening in `directory` when its guest was saved.
+    /// Connects to a program that was already running when the guest's snapshot was taken. The program listens on a
+    /// FIFO in `directory`, and takes over this command's standard input and output.
     pub(crate) fn handover(session: &Session, directory: &str) -> Self {
         let mut command = Self::script(session, guest::handover::CALL);
         command.arg(directory).sudo().prefer_agent();

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! `MARK` is unique to the command. `preamble` uses it to find the start of the output, and `signalling` to find the
-//! command's processes. The guest agent gets the same text without the first line, and never needs sudo.
+//! command's processes. The guest agent, a root process that runs commands without SSH, gets the same text without the
+//! first line, and never needs sudo.
 
 use std::io::Cursor;
 
@@ -82,6 +83,8 @@ impl Command {
             alone: false,
             drained: false,
             skips_transcript: self.skips_transcript,
+            // A keeper is a background process that keeps a connection open between CLI commands. Its login may predate
+            // a change to the user's groups or limits, so it is checked first.
             checks_login: self.session.keeper().get().is_some(),
         })
     }
@@ -158,6 +161,7 @@ impl Command {
                 };
                 Some(AgentUse::Required(command_as(user)))
             }
+            // The command goes over SSH, and the agent is only asked for the cause if SSH fails.
             (Purpose::User, Via::Ssh) if has_agent => Some(AgentUse::ToExplain),
             _ => None,
         })
@@ -209,7 +213,8 @@ impl Command {
         text
     }
 
-    /// Returns text that passes the command and its options to a wrapper. See [`Command::through`].
+    /// Returns text that passes the command and its options to a wrapper, a program that runs it in a container. See
+    /// [`Command::through`].
     fn wrapped_text(&self, mark: &CommandMark, wrapper: &str, words: &[Vec<u8>]) -> Vec<u8> {
         let mut options: Vec<Vec<u8>> = Vec::new();
         for (name, value) in &self.env {

@@ -1,7 +1,8 @@
 //! The client side of the keeper protocol: sends a request and its input to a keeper, and receives the result.
 //!
-//! The keeper may be on another host, so it is not trusted. The command's timeout and output limits are enforced here.
-//! A request is never sent twice, because the command may already have run.
+//! A *keeper* is another process that keeps an SSH connection to the guest open. It may be on another host, so it is
+//! not trusted. The command's timeout and output limits are enforced here. A request is never sent twice, because the
+//! command may already have run.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -55,7 +56,8 @@ fn not_responding() -> Error {
     )
 }
 
-/// Runs a command through a keeper. `running` explains the arguments.
+/// Runs a command through a keeper. `control` carries the caller's requests to resize or end the command, and `started`
+/// fires when the guest has accepted it. `lost` tells the readers of its output that the streams were cut short.
 pub(in crate::ssh) async fn run(
     (mut reader, mut writer): KeeperStream,
     session: &Session,
@@ -64,6 +66,9 @@ pub(in crate::ssh) async fn run(
     lost: &AtomicBool,
 ) -> Result<CommandEnd> {
     let CommandRequest { label, input, mut stdout, mut stderr, timeout, .. } = request;
+    // Only the keeper uses most of these fields: `mark` identifies the command's processes for signals, `preamble`
+    // removes the login shell's own output, `alone` and `drained` choose between a dedicated and a shared connection,
+    // and `checks_login` replaces a login whose groups or limits are outdated.
     let request = KeeperRequest::Run {
         text: request.text,
         agent: request.agent.map(Box::new),
@@ -103,6 +108,8 @@ pub(in crate::ssh) async fn run(
         receive_replies(&mut *reader, &mut stdout, &mut stderr, started, &input_window, &stopping);
     let received = tokio::select! {
         received = receiving => received,
+        // Either the keeper did not confirm a stop in time, or `send_stop` has left a hang-up to a local keeper.
+        // `Child::hang_up` discards the result, so the error is harmless in that case.
         () = sending => Err(not_responding()),
     };
 
@@ -169,7 +176,8 @@ async fn forward_input(
 async fn send_stop(writer: &mut dyn KeeperWriter, session: &Session, stop: Control) {
     let waiting = async {
         drop(send_json(&mut *writer, &stop).await);
-        // A keeper on this host outlives its caller, and finishes a hang-up by itself.
+        // A keeper on this host outlives its caller, and finishes a hang-up by itself. Only such a keeper has a socket
+        // path in `session.keeper()`.
         let can_leave_now = matches!(stop, Control::HangUp) && session.keeper().get().is_some();
         if !can_leave_now {
             std::future::pending::<()>().await;
@@ -198,6 +206,7 @@ async fn receive_replies(
                         let _ = started.send(());
                     }
                 }
+                // The command has consumed some input, so that much more may be sent.
                 KeeperReply::Taken if input_window.available_permits() < INPUT_WINDOW_PIECES => {
                     input_window.add_permits(PIECES_PER_ACK);
                 }
@@ -212,7 +221,8 @@ async fn receive_replies(
 }
 
 async fn deliver_output(sink: &mut Sink, piece: Bytes, stopping: &SetOnce<()>) -> Result<()> {
-    // The keeper's own sink has the same limit as this one, so a correct keeper never exceeds it.
+    // `put` returns `Some` if the output exceeds the sink's limit. The keeper's own sink has the same limit, so a
+    // correct keeper never sends that much.
     let mut held = None;
     if piece.len() > PIECE_BYTES || sink.put(&mut held, piece).is_some() {
         return Err(unexpected_message());

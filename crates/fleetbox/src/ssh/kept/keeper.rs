@@ -1,9 +1,10 @@
 //! The server side of the keeper protocol: reads one request, runs it on this process's session, and relays the
-//! command's input, output and exit status.
+//! command's input, output and exit status. A *keeper* keeps an SSH connection to a guest open, so that its callers
+//! need not log in.
 //!
-//! Input passes through two queues. The first is as large as the caller's input window, so reading from the caller
-//! never blocks, and control messages always get through. The second leads to the command, and a piece is acknowledged
-//! once it has moved there.
+//! Input passes through two queues. The first is as large as the caller's *input window* (how much it may send without
+//! an acknowledgement), so reading from the caller never blocks, and control messages always get through. The second
+//! leads to the command, and a piece is acknowledged once it has moved there.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,6 +80,7 @@ pub(crate) async fn serve(
                 input: has_input.then_some(stdin),
                 stdout,
                 stderr,
+                // The caller enforces the timeout, and keeps the transcript.
                 timeout: None,
                 alone,
                 drained,
@@ -188,7 +190,8 @@ async fn send_in_pieces(writer: &mut dyn KeeperWriter, kind: u8, bytes: &[u8]) -
     Ok(())
 }
 
-/// Returns the sink for one output stream, and the queue that gets its packets. Only a stream's queue is ever used.
+/// Returns the sink for one output stream, and the queue that gets its packets. Only a stream's queue is ever used. A
+/// `drained` command shares its connection with others, so it gets a longer queue.
 fn create_sink(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
     let backlog = if drained { SHARED_BACKLOG_PACKETS } else { BACKLOG_PACKETS };
     let (sender, receiver) = mpsc::channel(backlog);

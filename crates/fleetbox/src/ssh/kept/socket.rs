@@ -1,4 +1,6 @@
-//! Both ends of the Unix socket to a keeper on this host. `base::codec` defines its framing.
+//! Both ends of the Unix socket to a *keeper* on this host: a background process that keeps an SSH connection to a
+//! guest open between CLI commands. The socket carries *parts*, frames that consist of a kind, a length and the content
+//! (`base::codec`).
 //!
 //! A connection begins with a greeting in each direction. If the keeper does not answer it, no request has been sent
 //! yet, so the caller can safely log in by itself.
@@ -47,6 +49,7 @@ pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     true
 }
 
+/// Splits a socket into a reader and a writer of parts.
 pub(in crate::ssh) fn wire(socket: UnixStream) -> KeeperStream {
     let (read_half, write_half) = socket.into_split();
     let writer = PartWriter { socket: write_half, unsent: BytesMut::new() };

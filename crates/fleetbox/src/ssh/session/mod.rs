@@ -1,4 +1,5 @@
-//! [`Session`], the shared state behind all commands to one VM: its SSH connections, its keeper and its transcript.
+//! [`Session`], the shared state behind all commands to one VM: its SSH connections, its keeper and its transcript (the
+//! list of a test's commands).
 //!
 //! A command first asks the session for a keeper (`dial_keeper`), which is another process that holds the connection.
 //! If there is none, it gets a channel on one of this process's own connections from `pool`.
@@ -178,6 +179,7 @@ impl Session {
 
     /// Shuts down the unused connections on which the guest does not answer a ping within `limit`.
     pub(crate) async fn drop_silent_connections(&self, limit: Duration) {
+        // With a keeper, the connections to check are the keeper's.
         if let Ok(Some(keeper)) = self.dial_keeper().await {
             drop(kept::ask(keeper, &KeeperRequest::DropSilent(limit)).await);
             return;
@@ -194,7 +196,8 @@ impl Session {
         .await;
     }
 
-    /// Records the output of a login check on `connection`, and returns whether a command may run there.
+    /// Records the output of a login check on `connection`, and returns whether a command may run there. That output is
+    /// the status of the guest files that decide a login's groups, limits and environment.
     ///
     /// If the files have changed since the previous check, or could not be read, all open connections become stale.
     pub(super) fn is_login_current(

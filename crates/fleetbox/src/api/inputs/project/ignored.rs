@@ -7,6 +7,9 @@
 //!
 //! inotify does not say which process opened a file. Reads by other processes therefore add inputs, which only costs a
 //! rerun. Their writes look like the setup's own outputs, unless the file was read before the write and not after it.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::ffi::OsStrExt;

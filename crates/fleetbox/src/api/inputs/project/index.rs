@@ -11,6 +11,9 @@
 //!
 //! An output becomes a source as soon as git tracks it, or it changes between two test runs. If the index is lost,
 //! outputs may count as sources, which is safe.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write;
@@ -197,8 +200,8 @@ struct FileKind<'a> {
 }
 
 impl<'a> FileKind<'a> {
-    /// Returns `None` for a file that resembles no other: one without an extension that is in the root, or is
-    /// capitalized like `Makefile`.
+    /// Returns `None` for a file that resembles no other. That is a file without an extension that is either directly
+    /// in the root, or capitalized like `Makefile`.
     fn from_name(name: &'a str) -> Option<Self> {
         let top_directory = name.split_once('/').map(|(top, _)| top);
         let extension = Path::new(name).extension();

@@ -3,6 +3,9 @@
 //! git decides which files belong to the project: those that it tracks, and those that it does not ignore. Where git
 //! cannot tell, because it is not installed or there is no repository, every file counts. The listing also follows
 //! submodules and symlinks to directories, which git only shows as single entries.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;

@@ -13,6 +13,9 @@
 //!
 //! Files that git ignores only count if the setup opens them, which `ignored` observes. `searched` notices new files in
 //! the directories where the setup has looked for them.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 mod ignored;
 mod index;

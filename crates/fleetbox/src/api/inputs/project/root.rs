@@ -2,6 +2,9 @@
 //! depends on all source files below that root.
 //!
 //! The root is normally the top of the git repository. Without one, it is the outermost directory with a build file.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,11 @@
 //! Notices a new file in a directory that a setup has searched for git-ignored files.
 //!
 //! A setup that installs `dist/*.deb` depends on the packages that it has read, but also on there being no others. So
-//! the setup's manifest lists the names in `dist`, and a new name makes the setup run again. A missing name does not,
-//! because it may be an output of the setup, which a fresh checkout lacks.
+//! the setup's manifest (the stored list of its inputs) includes the names in `dist`, and a new name makes the setup
+//! run again. A missing name does not, because it may be an output of the setup, which a fresh checkout lacks.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;

@@ -2,6 +2,9 @@
 //!
 //! A Python test module is left out as a whole. Rust tests often share a file with other code, so a small lexer removes
 //! just the test functions, and the rest of the file is hashed. If the lexer cannot follow a file, all of it counts.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::io::Read;
 use std::path::Path;

@@ -3,6 +3,9 @@
 //! This takes two steps, because reading files is slow. [`ProjectView::scan`] only lists the files with their metadata,
 //! which is enough for [`ProjectScan::stamp`] to show that nothing has changed. Otherwise [`ProjectScan::content`]
 //! computes the digests, without the test code and without the files that test runs have written.
+//!
+//! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
+//! files and variables that it depends on, are unchanged.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -23,7 +26,7 @@ use crate::base::env;
 use crate::base::mutex::unpoisoned;
 use crate::engine::Engine;
 
-/// Scans projects on behalf of one test.
+/// Scans projects on behalf of one test. A *project* is every file in a repository that git does not ignore.
 ///
 /// From its first scan of a project until the last clone of this is dropped, the test counts as running there. A file
 /// that is created in that time may be an output of the test rather than a source.

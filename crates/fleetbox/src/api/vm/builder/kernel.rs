@@ -1,7 +1,7 @@
 //! The [`VmBuilder`] options for booting a custom kernel or modules, and for debugging them.
 //!
-//! The setters only store their values. The start validates them. Modules reach the guest as a fixture at
-//! `/lib/modules/RELEASE`, here called the *modules drive*.
+//! The setters only store their values. The start validates them. Modules reach the guest as a fixture (a read-only
+//! copy of host files) at `/lib/modules/RELEASE`, here called the *modules drive*.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! [`VmBuilder`], which collects the options of a VM and then asks an engine to start it.
+//! [`VmBuilder`], which collects the options of a VM and then asks an engine to start it. An *engine* manages the
+//! images, snapshots and VMs of one host.
 //!
 //! A *spec* (`VmSpec`) describes a VM's configuration. Most setters do not change one directly. They store a named
 //! closure, and the closures are later applied to a base spec. This has two advantages. The same options can be applied
@@ -64,7 +65,8 @@ type SpecChange = Arc<dyn Fn(&mut VmSpec) + Send + Sync>;
 #[expect(clippy::struct_excessive_bools, reason = "independent options, each set by name")]
 pub struct VmBuilder {
     name: String,
-    /// The spec to which the options are applied: the default spec, or the saved VM's spec for a fork.
+    /// The spec to which the options are applied: the default spec, or, for a *fork* (a VM restored from a snapshot),
+    /// the saved VM's spec.
     base: VmSpec,
     /// The caller's options in the order of the calls. Each has the key of its setting, such as `kernel.initrd`.
     options: Vec<(&'static str, SpecChange)>,
@@ -80,6 +82,7 @@ pub struct VmBuilder {
     origin: Origin,
     /// Whether `origin` was set explicitly. Otherwise a payload changes it to a warm start.
     is_origin_chosen: bool,
+    /// What must run in the VM before its start returns: a container. It takes over the start.
     payload: Option<Arc<dyn Payload>>,
     /// The preferred index among the cluster's members, which determines the address.
     index: Option<usize>,
@@ -355,7 +358,8 @@ impl VmBuilder {
     /// - [`ErrorKind::BootFailed`] if the boot fails. The error shows the stage reached and the last console lines.
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
-        // With several hosts, the start must go to the one that already has this VM or its cluster, if any does.
+        // With several hosts, the start must go to the one that already has this VM or its cluster, if any does. The
+        // empty list means that the host need meet no further requirements.
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
 

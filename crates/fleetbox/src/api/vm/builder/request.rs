@@ -1,7 +1,7 @@
 //! Turns a [`VmBuilder`] into a [`StartRequest`], the plain data that an engine needs to start a VM.
 //!
-//! The engine may be on another host. So this file resolves what depends on the calling process: its environment
-//! variables, its certificate files and the links in its paths. The engine validates the rest.
+//! The engine manages one host's VMs, and that host may be remote. So this file resolves what depends on the calling
+//! process: its environment variables, its certificate files and the links in its paths. The engine validates the rest.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -32,8 +32,8 @@ impl VmBuilder {
     /// Does the work that all starts with these options share, such as fetching the image, without starting this VM.
     /// Returns a key that changes whenever the options would produce a different VM.
     ///
-    /// `origin` overrides the builder's origin. A warm origin also creates the golden snapshot, whereas
-    /// [`Origin::Golden`] boots no VM.
+    /// `origin` overrides the builder's origin. The origin says whether a VM boots or is restored. A warm origin also
+    /// creates the golden snapshot (the cached result of a first boot), whereas [`Origin::Golden`] boots no VM.
     pub(crate) async fn make_ready(&self, origin: Option<Origin>) -> Result<String> {
         let mut request = self.request()?;
         let engine = self.hosts()?.place(&[], std::slice::from_ref(&request), &[]).await?;
@@ -70,9 +70,10 @@ impl VmBuilder {
         {
             return self.clone().modules(kernel).request();
         }
+        // Modules without a custom kernel are added to the modules of the image's own kernel.
         spec.kernel.extends_image = spec.kernel.file.is_none() && spec.modules().is_some();
 
-        // A guest may have left a link in a writable mount, to get at another of the caller's files. Check for that
+        // A guest may have left a symlink in a writable mount, to get at another of the caller's files. Check for that
         // before any link is resolved.
         user_file::check_links(&spec)?;
         for mount in &mut spec.mounts {
@@ -116,6 +117,8 @@ impl VmBuilder {
             timeout: self.timeout,
             via: self.chosen_via()?,
             trusts_login: self.trusts_login,
+            // These two are filled in later: the files uploaded to a remote host, and the memory claimed on the chosen
+            // host.
             sent: None,
             claim: None,
             named: FromCaller::argument(caller_spec).into(),
@@ -125,7 +128,7 @@ impl VmBuilder {
     /// Returns the spec to which the options are applied, with the default policy for outbound traffic.
     fn base_spec(&self) -> Result<VmSpec> {
         let mut spec = self.base.clone();
-        // A fork keeps the policy that was saved in its snapshot.
+        // A fork (a VM restored from a snapshot) keeps the policy that was saved in its snapshot.
         if matches!(self.origin, Origin::Snapshot(..)) {
             return Ok(spec);
         }

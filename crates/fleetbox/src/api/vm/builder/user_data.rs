@@ -1,6 +1,7 @@
 //! The [`VmBuilder`] options that cloud-init applies at a VM's first boot: user data, packages, files and scripts.
 //!
-//! The setters only store their values. The start validates them, and writes them to the cloud-init seed.
+//! The setters only store their values. The start validates them, and writes them to the cloud-init seed, the drive
+//! that configures a guest.
 
 use super::VmBuilder;
 

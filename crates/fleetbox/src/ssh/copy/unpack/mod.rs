@@ -126,10 +126,14 @@ struct UnpackProgress {
     /// All entries so far, and their total size. Unlike the report, these include entries that were left out.
     entries: u64,
     bytes: u64,
+    /// What the caller is told: the totals, and the symbolic links that were left out because they point outside the
+    /// destination.
     report: CopyReport,
+    /// The special files (pipes and devices) that were left out. Unlike those links, they make the copy end with an
+    /// error.
     skipped: Skipped,
-    /// The entries that were left out, each with its target if it is a symbolic link. A later hard link to one of them
-    /// is left out too. This holds at most as many entries as the report lists.
+    /// Both kinds of entries that were left out, by name, each with its target if it is a symbolic link. A later hard
+    /// link to one of them is left out too. This holds at most as many entries as the report lists.
     omitted: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The permission bits that new files of this process do not get (umask(2)).
     mask: Mode,
@@ -179,8 +183,8 @@ impl UnpackProgress {
     }
 }
 
-/// Unpacks the output of `guest/copy/send.sh` to `host`. That output is a line with the source's kind, and then the
-/// archive. `base` is the source's base name, which is appended if `host` is a directory.
+/// Unpacks the output of `guest/copy/send.sh` to the destination path `host`. That output is a line with the source's
+/// kind, and then the archive. `base` is the source's base name, which is appended if `host` is a directory.
 pub(super) fn unpack(
     mut stream: impl Read,
     host: &Path,
@@ -323,7 +327,7 @@ fn write_file<R: Read>(
 /// The attributes of an entry that are kept in addition to its content.
 #[derive(Debug, Clone, Copy)]
 struct Attributes {
-    /// The mode, or `None` for a directory that already existed: the guest must not open it to other users.
+    /// The mode, or `None` for a directory that already existed: the guest must not be able to loosen its permissions.
     mode: Option<Mode>,
     mtime: i64,
 }
