@@ -58,7 +58,7 @@ pub(crate) fn images(current: &OsStr) -> Vec<CompletionCandidate> {
         .collect()
 }
 
-/// Names of snapshots, without golden snapshots.
+/// Names of snapshots, without the golden snapshots that fleetbox takes by itself to cache a first boot.
 pub(crate) fn snapshots(current: &OsStr) -> Vec<CompletionCandidate> {
     let snapshots = fleetbox::snapshots().unwrap_or_default();
     let named = snapshots.iter().flatten().filter(|snapshot| !snapshot.is_golden());

@@ -91,7 +91,8 @@ impl ProgressLine {
         }
         match event {
             Progress::Begin(stage) => self.begin(stage),
-            // A step in making a golden snapshot is only announced. Its time counts for the enclosing stage, `golden`.
+            // A step in making a golden snapshot, which caches the first boot, is only announced. Its time counts for
+            // the enclosing stage, `golden`.
             Progress::GoldenStage(stage) => self.announce(stage, "golden: "),
             Progress::Advance { stage, done, total } => self.advance(stage, done, total),
             Progress::Note(text) => self.print_line(&text),
@@ -196,8 +197,8 @@ impl ProgressLine {
     }
 }
 
-/// Whether a stage deserves a line in a log. The other stages occur in every warm start, or send a note if they are
-/// slow.
+/// Whether a stage deserves a line in a log. The other stages occur even in a quick start from a snapshot, or send a
+/// note if they are slow.
 fn is_slow(stage: Stage) -> bool {
     !matches!(
         stage,

@@ -26,7 +26,8 @@ pub(super) async fn run(args: Cp) -> Outcome {
             let Some(path) = absolute_guest_path(&vm, &path).await? else {
                 return report_unknown_home(&vm);
             };
-            // If this copy is part of a setup, the setup's snapshot depends on the source.
+            // This copy may be part of a test's setup, whose result is cached as a snapshot. The setup must then run
+            // again when the source changes.
             nested::record_input(host.as_ref())?;
             copy_in(&vm, host.as_ref(), &path, user, placement).await?;
             Ok(0)

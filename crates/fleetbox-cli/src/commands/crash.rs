@@ -66,6 +66,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
 
     // The test hot-plugs the disk that it records.
     vm_options.additions.disk_slots.get_or_insert(1);
+    // `false` is `cold`: the VM may be restored from a cached snapshot of its first boot, instead of booting.
     let started = start_temporary_vm(&unique_name("run"), &args.machine, false, args.quiet).await?;
     let Some(vm) = started else { return Ok(exit_code::INTERRUPTED) };
 

@@ -11,7 +11,8 @@ pub(super) async fn run(command: DiskCommand) -> Outcome {
     match command {
         DiskCommand::Attach { name, disk } => {
             let disk = fleetbox::Disk::from(disk.as_str());
-            // If this call is part of a setup, the setup's snapshot depends on the disk's file.
+            // This call may be part of a test's setup, whose result is cached as a snapshot. The setup must then run
+            // again when the disk's file changes.
             if let Some(file) = disk.host_file() {
                 record_input(file)?;
             }

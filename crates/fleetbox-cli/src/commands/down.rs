@@ -8,6 +8,7 @@ use crate::harness::protocol::PowerChange;
 
 pub(super) async fn run(args: Down) -> Outcome {
     let names = if args.all { super::all_names().await? } else { args.names };
+    // A VM of the enclosing `fleetbox test` is stopped by that process, which saves the guest's logs first.
     for_each_vm(&names, |vm| nested::change_power(vm, PowerChange::Stop { grace: args.grace }))
         .await
 }

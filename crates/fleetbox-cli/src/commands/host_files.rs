@@ -47,8 +47,8 @@ pub(super) async fn run(
     let words = program.words().into_iter().map(OsString::from).collect();
     let script = Launch { dir, variables, words }.write(vm).await?;
 
-    // The command starts as root, to enter the share's mount namespace, and then switches to the requested user. The
-    // script sets the variables and the directory.
+    // The command starts as root, to enter the guest's mount namespace for the shared files, and then switches to the
+    // requested user. The script sets the variables and the directory.
     let words = script.words_as(options.user.as_ref().unwrap_or(&info.user));
     // From here on, a login shell looks like any other program, so ask for its terminal explicitly.
     let is_interactive_shell =

@@ -18,7 +18,8 @@ use crate::{Outcome, render};
 struct Inspected {
     #[serde(flatten)]
     info: VmInfo,
-    /// Left out of the text output, because these fields repeat others.
+    /// Fields for scripts that were written for the earlier Go implementation of fleetbox. The text output leaves them
+    /// out, because they repeat other fields.
     #[serde(flatten)]
     go: Option<render::GoFields>,
     arch: Arch,

@@ -1,4 +1,5 @@
-//! `fleetbox ls` lists VMs as a table, as JSON, or by name only. VMs that are stored but unusable are listed too.
+//! `fleetbox ls` lists VMs as a table, as JSON, or by name only. It also lists *unusable* VMs, which are stored but
+//! cannot be started, for example because their record is unreadable.
 
 use std::io::Write;
 
@@ -31,6 +32,7 @@ enum Row<'a> {
 }
 
 pub(super) async fn run(args: Ls) -> Outcome {
+    // `false` is `ignore_missing`, so a name that does not exist is an error.
     let selection = Selection::resolve(&args.names, false)?;
     let is_selected = |name: &str| args.names.is_empty() || selection.names().contains(&name);
 

@@ -2,6 +2,9 @@
 //!
 //! In the library, a fault ends when its guard is dropped. The CLI exits right away, so it tells the cluster to keep
 //! each fault until it is healed, or until the cluster's last VM stops. `net run` and `net show` have their own files.
+//!
+//! Inside `fleetbox test`, a VM can also be named by its short label, such as `db`. `find_vm` and `resolve` translate
+//! such a name to the real one.
 
 use std::io::Write;
 use std::path::Path;
@@ -88,9 +91,13 @@ pub(super) async fn find_cluster(name: &str) -> Result<Cluster, Error> {
 
 /// Makes the fault outlive this process, and prints its description, which includes the seed needed to repeat it.
 async fn keep_and_print(cluster: &Cluster, fault: FaultGuard) -> Outcome {
+    // The guard only identifies the fault, so its description comes from the cluster's list of active faults. Fetch
+    // that list before `keep`: if the request fails, the guard is dropped, and the failed command leaves no fault
+    // behind.
     let id = fault.id();
     let faults = cluster.faults().await?;
     fault.keep().await?;
+    // The list lacks the fault if another process has healed it, or the cluster has stopped.
     match faults.iter().find(|fault| fault.id == id) {
         Some(fault) => Ok(finish_output(writeln!(std::io::stdout(), "{fault}"))),
         None => Ok(0),
@@ -121,6 +128,7 @@ async fn link(args: Link) -> Outcome {
     if let Some(jitter) = args.jitter {
         link = link.jitter(jitter);
     }
+    // Each `share` is a fraction of the frames, from 0 to 1.
     if let Some(share) = args.loss {
         link = link.loss(share);
     }
@@ -156,6 +164,7 @@ async fn egress(args: Egress) -> Outcome {
         );
         return Ok(exit_code::INVALID_REQUEST);
     }
+    // `PolicyWord` is the keyword on the command line, and `fleetbox::Egress` the library's complete policy.
     let policy = match args.policy {
         PolicyWord::Allow => fleetbox::Egress::Allow,
         PolicyWord::Deny => fleetbox::Egress::Deny,

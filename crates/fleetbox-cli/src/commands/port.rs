@@ -1,7 +1,8 @@
 //! `fleetbox port` forwards a host address to a port of a VM, and prints that address.
 //!
-//! For a local VM, the holder relays the connections, so the address keeps working after this command has exited. For a
-//! VM on a remote host, the process that opened the forward relays them, and must stay.
+//! For a local VM, the holder (the background process that runs a cluster's VMs and network) relays the connections, so
+//! the address keeps working after this command has exited. For a VM on a remote host, the process that opened the
+//! forward relays them, and must stay.
 
 use std::io::Write;
 

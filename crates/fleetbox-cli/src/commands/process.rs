@@ -94,6 +94,7 @@ pub(super) async fn check_started(
     {
         return Err(error);
     }
+    // Only these two options can keep a program from starting.
     if options.user.is_none() && options.workdir.is_none() {
         return Ok(());
     }
@@ -186,7 +187,7 @@ fn as_other_user(vm: &Vm, options: &Process, user: &str, program: &Program<'_>) 
 
 /// A command that starts `sh` as that user. The caller adds the arguments.
 fn shell_as(vm: &Vm, user: &str) -> Command {
-    // The agent runs as root, and can switch users without sudo.
+    // The guest agent, which runs commands without SSH, is root and can switch users without sudo.
     if via_of(vm) == Via::Agent {
         let mut command = vm.command("sh");
         command.user(sudo_user(user));

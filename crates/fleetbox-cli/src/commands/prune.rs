@@ -1,4 +1,7 @@
 //! `fleetbox prune` removes the leftovers of killed processes and unusable golden snapshots, and lists what it removed.
+//!
+//! A *golden snapshot* is taken after the first boot of a VM configuration, so that later starts can restore it instead
+//! of booting. It is only a cache, so one that cannot be restored is safe to remove.
 
 use std::io::Write;
 

@@ -19,7 +19,7 @@ async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(
     let via = via.unwrap_or(via_of(&vm));
     let vm = vm.via(via);
 
-    // A test's VM is restarted by the test's process, which holds it.
+    // Inside `fleetbox test`, that process owns the test's VMs, so ask it for the restart.
     if nested::is_test_vm(vm.name()) {
         return nested::change_power(vm, PowerChange::Restart(via)).await;
     }

@@ -1,4 +1,5 @@
-//! `fleetbox rm` deletes VMs and their disks, including unusable VMs. It asks the user first, unless told not to.
+//! `fleetbox rm` deletes VMs and their disks, including *unusable* VMs, such as those with an unreadable record. It
+//! asks the user first, unless told not to.
 
 use std::io::{BufRead, IsTerminal, Write};
 
@@ -30,6 +31,7 @@ pub(super) async fn run(args: Rm) -> Outcome {
     }
     let mut worst = 0;
     for vm in &selection.vms {
+        // This destroys the VM directly or, if it belongs to the enclosing `fleetbox test`, asks that process to do so.
         if let Err(error) = nested::change_power(vm.clone(), PowerChange::Destroy).await {
             worst = worst.max(report_errors([&error]));
         }

@@ -31,6 +31,7 @@ const SHARED_DIR: &str = "/tmp/fleetbox-run";
 pub(super) async fn run(args: Run) -> Outcome {
     let additions = &args.machine.additions;
     let has_own_kernel = additions.kernel.is_some() || additions.modules.is_some();
+    // A kernel failure, such as an oops, only fails the command if the user's own kernel or modules are being tested.
     let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
 
     // Invalid options are reported here instead of being returned, because `main` would exit with 255 for an error.
@@ -41,8 +42,8 @@ pub(super) async fn run(args: Run) -> Outcome {
         return Ok(exit_code::INVALID_REQUEST);
     };
 
-    // A lean boot is not cached. Its kernel often runs only once, and booting is then faster than saving and restoring
-    // a golden snapshot.
+    // A start normally restores a golden snapshot, which caches the first boot. A lean boot, which skips systemd and
+    // cloud-init, does not: its kernel often runs only once, and booting is then faster than saving and restoring.
     let cold = args.cold || additions.lean;
     let started = start_temporary_vm(&unique_name("run"), &args.machine, cold, args.quiet).await?;
     let Some(vm) = started else { return Ok(exit_code::INTERRUPTED) };

@@ -48,6 +48,7 @@ async fn revert(names: &[String]) -> Outcome {
             }
         };
         async move {
+            // Inside `fleetbox test`, that process owns the test's VMs, so ask it for the revert.
             if nested::is_test_vm(vm.name()) {
                 return nested::change_power(vm, PowerChange::Revert).await;
             }

@@ -59,16 +59,18 @@ static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 impl Login {
     /// Finds the VM in which to run a command or copy files, and chooses how to connect to it.
     pub(super) fn find_vm(&self, name: &str) -> Result<Vm, fleetbox::Error> {
+        // Inside `fleetbox test`, the name may be a VM's label. `true` tells the test that this call runs a command or
+        // copies files, as opposed to waiting, for example.
         let vm = Vm::find(&nested::resolve_for(name, true))?;
         let vm = vm.via(self.via.unwrap_or(via_of(&vm)));
 
-        // The agent needs no login, so there is no connection worth keeping.
+        // The guest agent, which runs commands without SSH, needs no login, so there is no connection worth keeping.
         if via_of(&vm) == Via::Agent {
             return Ok(vm);
         }
 
-        // To save the login, commands share an SSH connection that a background process, the keeper, holds open.
-        // Passing no keeper gives that connection up.
+        // To save the login, commands share an SSH connection that a background process, the keeper, holds open. With
+        // `--new-login`, no keeper is passed, which abandons the shared connection and logs in again.
         let mut keeper = tokio::process::Command::new(std::env::current_exe()?);
         keeper.args(["keeper", vm.name()]);
         let keeper = if self.new_login { None } else { Some(keeper) };
@@ -105,7 +107,8 @@ pub(super) async fn run_in_vm(vm: &Vm, options: &Process, program: &Program<'_>)
     let mut command = process::build_command(vm, options, program).await?;
     command.stdin(stdin_mode(options.no_stdin));
 
-    // If a setup redirects a file into the command, its snapshot depends on that file.
+    // This call may be part of a test's setup, whose result is cached as a snapshot. If standard input is a file, the
+    // setup must run again when that file changes.
     if !options.no_stdin
         && let Some(file) = path_of(io::stdin())
     {

@@ -53,6 +53,7 @@ async fn connect(name: &str, port: u16) -> Outcome {
         std::future::pending().await
     };
     let copied = tokio::select! {
+        // `true` flushes each chunk at once, so that the client never waits for buffered data.
         received = pump(from_guest, tokio::io::stdout(), true) => received,
         never = sending => never,
     };

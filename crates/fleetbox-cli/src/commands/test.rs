@@ -63,8 +63,8 @@ pub(super) async fn run(args: TestArgs) -> Outcome {
     let in_parts = args.in_parts;
     tokio::select! {
         biased;
-        // An interrupt needs no cleanup here. When this process exits, the holder removes the VMs, and the guard
-        // process (`harness::guard`) kills the command.
+        // An interrupt needs no cleanup here. When this process exits, the holder (the background process that runs the
+        // VMs) removes them, and the guard process (`harness::guard`) kills the command.
         () = crate::interrupted(), if !in_parts => Ok(exit_code::INTERRUPTED),
         ended = until_pytest_leaves(), if in_parts => ended.map(|()| exit_code::INTERRUPTED),
         outcome = on_own_thread(move || run_test(args)) => outcome,
@@ -174,7 +174,8 @@ async fn run_command(
         run.await.inspect_err(|_: &fleetbox::Error| *state = CommandState::NotRun)?;
     *state = CommandState::Exited(code);
 
-    // A success is in doubt if, for example, the command never contacted its VMs.
+    // A success is in doubt if, for example, the command never contacted its VMs. That is a warning, or a failure with
+    // `--strict`.
     let program = words[0].display().to_string();
     let doubt = scope.doubt().map(|doubt| format!("the command `{program}` {doubt}"));
     scope.conclude(&program, code).await?;

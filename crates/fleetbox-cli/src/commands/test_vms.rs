@@ -62,6 +62,7 @@ impl TestVms<'_> {
 
 fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup {
     let name = args.setup_name.clone().unwrap_or_else(|| format!("`{line}`"));
+    // pytest's test modules do not count as inputs of the setup. Only its plugin can say which files those are.
     let test_sources = match args.setup_test_files.as_slice() {
         [] => TestSources::Unknown,
         patterns => TestSources::Pytest(patterns.to_vec()),
@@ -99,6 +100,7 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
     for group in &options.groups {
         setup = setup.value(group);
     }
+    // For a Python function, these digests of its code and values make the setup run again when either changes.
     for (name, digest) in args.setup_parts.iter().flatten() {
         setup = setup.part(name, digest);
     }

@@ -156,7 +156,7 @@ async fn start_vm(builder: VmBuilder, show_timings: bool) -> Result<Vec<VmInfo>,
         print_timings(&vm).await?;
     }
 
-    // Release the VM even if its details cannot be read.
+    // Give up this process's handle even if the VM's details cannot be read. The VM is detached, so it keeps running.
     let info = vm.info().await;
     vm.release().await;
     Ok(vec![info?])

@@ -113,7 +113,8 @@ impl HealthPolicy {
             HealthCheck::begin(vm, &self.allowed).await?.including_boot().await
         } else {
             // Watch only the kernel. The full check reads the journal before and after the work, which takes an
-            // emulated guest as long as its start.
+            // emulated guest as long as its start. `including_risky_boot` scans the boot's log now if it may have
+            // survived a crash of one of the user's modules.
             HealthCheck::of_kernel(vm, &self.allowed).await?.including_risky_boot().await
         }
     }

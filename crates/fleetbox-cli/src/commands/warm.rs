@@ -3,6 +3,9 @@
 //! It builds the test executables with cargo, and runs their `#[fleetbox::test]` functions with `FLEETBOX_WARM=1`. With
 //! that variable, such a test prepares its VMs and skips its body. Other tests would ignore the variable and really
 //! run, so they must not be started.
+//!
+//! A *golden snapshot* is taken after the first boot of a VM configuration, so that later starts can restore it instead
+//! of booting. A *setup* is a test's preparation of its VMs, which is also cached as a snapshot.
 
 use std::ffi::OsStr;
 use std::path::Path;

@@ -8,6 +8,9 @@
 //!   its output and exit code by [`record_exit`].
 //! - It asks the test's process to make power changes, so that the guest's logs are read first.
 //! - In a setup, it reports the host files that it reads and writes.
+//!
+//! A *setup* is a command that prepares a test's VMs. Its result is cached as a snapshot until one of its *inputs*, the
+//! host files and variables that it reads, changes.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -61,7 +64,8 @@ pub(crate) fn resolve(given: &str) -> String {
     resolve_for(given, false)
 }
 
-/// Like [`resolve`]. `is_work` says that this call runs a command in a guest, or copies files.
+/// Like [`resolve`]. `is_work` says that this call runs a command in a guest, or copies files. A power cut during such
+/// a call is immediate, instead of waiting for the guest's logs to be read.
 pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
     let vm_name = test_vm_name(given);
     let cluster_name = test_cluster_name(given);

@@ -3,6 +3,9 @@
 //! They come from *nested calls* (`fleetbox` commands that run inside the test), from the pytest plugin, and from the
 //! tracker in a setup's Python programs. Each request is one line of JSON on a new connection to a Unix socket, and the
 //! reply is a `Result` in JSON. The operations that also work outside a test are implemented here, for both cases.
+//!
+//! A *setup* is a command that prepares a test's VMs. Its result is cached until something that it reads changes, so
+//! its programs report their reads. The *tracker* is the code that does so for Python.
 
 use std::net::SocketAddr;
 use std::time::Duration;

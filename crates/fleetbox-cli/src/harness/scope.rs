@@ -3,6 +3,9 @@
 //! A [`CommandScope`] provides three things. Environment variables describe the VMs. A temporary directory contains an
 //! SSH configuration, an Ansible inventory and the socket for *nested calls* (the `fleetbox` commands that the command
 //! runs). A process group lets everything that the command leaves running be killed afterwards.
+//!
+//! A *setup* prepares the VMs once, and its result is cached as a snapshot until something that it reads changes. So a
+//! setup's reads are recorded, which in Python programs is done by an injected *tracker*.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
@@ -64,6 +67,7 @@ pub(crate) struct CommandScope {
     test: Arc<ServedTest>,
     options: ScopeOptions,
     listener: UnixListener,
+    /// The helper process that leads the process group, and kills it even if this process dies.
     guard: GroupGuard,
     directory: TempDir,
 }
@@ -96,7 +100,7 @@ impl CommandScope {
         let listener = UnixListener::bind(directory.path().join(SOCKET))?;
         let guard = GroupGuard::start(directory.path()).await?;
 
-        // The VMs only have a recorder while a setup is preparing them.
+        // The recorder collects a setup's inputs, so the VMs only have one while a setup is preparing them.
         let recorder = cluster.vms().first().and_then(InputRecorder::of);
         let test = Arc::new(ServedTest {
             cluster: cluster.clone(),

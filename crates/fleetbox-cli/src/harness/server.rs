@@ -27,7 +27,8 @@ const LINE_BYTES_MAX: u64 = 16 << 20;
 /// The state that all requests of one command share.
 pub(super) struct ServedTest {
     pub cluster: Cluster,
-    /// Records what the command reads. `None` unless the command is a setup.
+    /// Records what the command reads. `None` unless the command is a *setup*, which prepares the VMs, and whose result
+    /// is cached until something that it reads changes.
     pub reads: Option<CommandReads>,
     /// Passes on the requests of a test framework that runs several tests on these VMs. Only set for the pytest plugin.
     pub parts: Option<PartSender>,
@@ -81,6 +82,7 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
     let cluster = &test.cluster;
     let vm = match &request.vm {
         Some(name) => cluster.vm(name)?,
+        // The request is about the whole test. If it gets a row in the timeline, that row goes to the first VM.
         None => cluster[0].clone(),
     };
 
@@ -105,6 +107,8 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
             Ok(Value::Null)
         }
         NestedAction::Part(request) => {
+            // A *part* is one of the pytest tests that share these VMs. A setup has no `parts`, and the only such
+            // request that it can make is for a temporary snapshot.
             let Some(parts) = &test.parts else {
                 let message = "a setup cannot take a temporary snapshot".to_owned();
                 return Err(new_error(

@@ -77,7 +77,8 @@ impl LaunchScript {
         vec!["sh".into(), (&self.path).into()]
     }
 
-    /// A command for root that runs the script as `user`, inside the share's mount namespace if there is one.
+    /// A command for root that runs the script as `user`, inside the guest's mount namespace for shared host files, if
+    /// it has one.
     pub(crate) fn words_as(&self, user: &str) -> Vec<OsString> {
         ["sh", "-c", &script_code(ENTER_NAMESPACE), "sh", user, &self.path].map(Into::into).into()
     }

@@ -55,14 +55,16 @@ pub(crate) enum Sharing {
     Mounted(Box<Share>),
     /// This host or guest cannot share files, for the given reason.
     Impossible(String),
-    /// The fake backend runs guest commands on this host, where they see its files anyway.
+    /// The fake backend, which fleetbox's own tests use, runs guest commands on this host, where they see its files
+    /// anyway.
     Unnecessary,
 }
 
 /// Host files that are mounted in a guest. They stay available for as long as this value exists.
 pub(crate) struct Share {
-    /// The words after `ready` in the guest's report, which say what it found and did: `own-files`, `c-library`,
-    /// `namespace` and `program-taken`.
+    /// The words after `ready` in the guest's report, which say what it found and did. `own-files`: it already had
+    /// files at a shared path. `c-library`: it uses the host's glibc. `namespace`: it has made a mount namespace for
+    /// the program. `program-taken`: it has something else at the program's path.
     remarks: Vec<String>,
     /// The task that serves the files. If it ends, its result says why the guest can no longer read them.
     server: JoinHandle<io::Error>,

@@ -17,7 +17,7 @@ pub(crate) struct Scope {
     pub shared: Vec<PathBuf>,
     /// Exceptions, such as a state directory inside the workspace. A shared path below one of these is still visible.
     pub hidden: Vec<PathBuf>,
-    /// Whether the guest also sees everything else that any user of this host may read.
+    /// Whether the guest also sees the rest of the host's root file system, as far as every user may read it.
     pub has_host_root: bool,
 }
 

@@ -71,6 +71,9 @@ impl FileServer {
             blksize: 4096,
             flags: 0,
         };
+        // Shared files must be usable by the login user. A `Public` file, which the guest sees with `--host-root`,
+        // keeps its owner. A `Passage` only leads to shared paths, so any user may enter it, whatever its mode is on
+        // the host.
         match access {
             Access::Shared => FileAttr { uid: self.owner.uid, gid: self.owner.gid, ..on_host },
             Access::Public => on_host,

@@ -181,6 +181,7 @@ impl Tree {
 
     fn names_in(&self, number: u64) -> io::Result<Vec<OsString>> {
         let node = self.node(number)?;
+        // A *passage* is a directory that is not shared itself, so it lists only the entries that lead to shared paths.
         if node.access == Access::Passage {
             return Ok(self.scope.names_towards_shared(&node.key.path));
         }

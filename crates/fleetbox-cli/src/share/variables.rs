@@ -14,7 +14,8 @@ use crate::report;
 
 pub(crate) const LIBRARY_PATH: &str = "LD_LIBRARY_PATH";
 
-/// These variables are not forwarded. Each entry is a space-separated list of names, in which `*` matches any text.
+/// These variables are not forwarded, although `applies_in_guest` makes exceptions for `TMPDIR` and the locale, and
+/// `PATH` is filtered separately. Each entry is a space-separated list of names, in which `*` matches any text.
 const SESSION_VARIABLES: [&str; 10] = [
     "HOME USER LOGNAME SHELL MAIL HOSTNAME",
     "PATH PWD OLDPWD SHLVL _ BASH_FUNC_* BASH_ENV ENV",
@@ -43,6 +44,7 @@ pub(crate) struct Variables {
 
 impl Variables {
     /// Chooses from this process's environment. The `requested` names, from `--env`, are always forwarded unchanged.
+    /// `scope` says which host paths the guest can see.
     pub(crate) fn choose(scope: &Scope, requested: &[String], is_remote: bool) -> Self {
         let mut chosen = Self::default();
         for (name, value) in env::vars_os() {
@@ -69,7 +71,8 @@ impl Variables {
         }
 
         if scope.has_host_root {
-            // By default, toolchains are found relative to HOME. That differs in the guest, so name them explicitly.
+            // The guest sees the host's root file system (`--host-root`), and so can run its toolchains. By default,
+            // they are found relative to HOME. That differs in the guest, so name them explicitly.
             for (name, dir) in places::toolchain_variables() {
                 chosen.values.entry(name.into()).or_insert(dir.into());
             }
@@ -106,8 +109,10 @@ impl Variables {
 /// Whether the host's value of a variable also makes sense in the guest.
 fn applies_in_guest(name: &str, value: &OsStr, scope: &Scope) -> bool {
     match name {
+        // Keep it if the path leads to the same directory in the guest.
         "TMPDIR" => scope.resolves_in_guest(value.as_ref()),
-        // A guest only has the built-in locales, and its programs would complain about any other.
+        // Without the host's root file system, a guest only has the built-in locales, and its programs would complain
+        // about any other.
         _ if matches!(name, "LANG" | "LANGUAGE") || name.starts_with("LC_") => {
             scope.has_host_root || ["C", "POSIX", "C.UTF-8"].iter().any(|known| value == *known)
         }
@@ -132,7 +137,8 @@ fn visible_dirs_in(variable: &str, scope: &Scope) -> Vec<PathBuf> {
         if let Ok(canonical) = dir.canonicalize()
             && scope.is_visible(&canonical)
         {
-            // If the directory is named through a link that the guest cannot see, use its canonical path instead.
+            // The guest sees the directory itself, but this spelling may lead through a symbolic link that it cannot
+            // see. In that case, use the canonical path.
             visible.push(if scope.resolves_in_guest(&dir) { dir } else { canonical });
         }
     }

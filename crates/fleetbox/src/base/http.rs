@@ -53,6 +53,7 @@ where
         // Informational (1xx) responses may come before the real one. The parser consumes them without returning
         // anything, so keep parsing until it makes no progress.
         loop {
+            // `false` makes the parser wait for the complete headers even of a redirect.
             let (consumed, head) = call.try_response(&unread, false).map_err(io::Error::other)?;
             unread.drain(..consumed);
             if let Some(head) = head {

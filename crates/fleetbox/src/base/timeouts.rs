@@ -1,6 +1,9 @@
 //! The timeouts and polling intervals that several files share. A timeout that only one file uses is defined there.
 //!
 //! A [`Backoff`] is given by its first and its longest delay between two attempts, in milliseconds.
+//!
+//! The *holder* is the background process that runs a cluster's VMs and network. The *snapshot helper* is a program in
+//! a guest that gives a VM restored from a snapshot its own name, addresses and host key.
 
 use std::time::Duration;
 

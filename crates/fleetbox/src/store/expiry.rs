@@ -1,5 +1,6 @@
-//! Decides when an unused cache entry may be removed. This applies to setups, staged modules, uploads, and the golden
-//! snapshots of other releases.
+//! Decides when an unused cache entry may be removed. This applies to the cached results of test setups, copies of
+//! kernel modules, files that remote callers have uploaded, and the golden snapshots (cached first boots) of other
+//! releases.
 
 use std::time::{Duration, SystemTime};
 

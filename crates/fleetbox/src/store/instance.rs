@@ -1,9 +1,9 @@
 //! Reads and writes `instance.json`, which contains a VM's cloud-init instance ID. cloud-init configures a guest again
 //! when that ID changes, so a VM shares it with its snapshots and forks.
 //!
-//! The ID is not in the VM's record, because earlier releases reject a record with an unknown field, and their running
-//! holders read the records of new members. A guest that such a release configured has no such file, and neither do its
-//! forks.
+//! The ID is not in the VM's record, because earlier releases reject a record with an unknown field, and a cluster's
+//! holder (the background process that runs its VMs) may be from such a release, yet must read the records of new
+//! members. A guest that such a release configured has no such file, and neither do its forks.
 
 use serde::{Deserialize, Serialize};
 

@@ -19,7 +19,7 @@ use crate::model::spec::Name;
 use crate::store::optional;
 
 /// This process's share in the memory reservation of one VM. The starting process holds a share until the start is
-/// over, and the holder holds another while the VM runs.
+/// over, and the *holder*, the background process that runs the VM, has another while the VM runs.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     share: FileShare,
@@ -113,6 +113,7 @@ pub(crate) struct ActiveReservation {
 /// queue while it exists.
 pub(crate) struct Ledger {
     paths: Paths,
+    /// The active reservations.
     pub promises: Vec<ActiveReservation>,
     /// The waiting starts, in order of arrival.
     pub queue: Vec<WaitingStart>,

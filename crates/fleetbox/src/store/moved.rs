@@ -1,8 +1,9 @@
 //! Keeps records valid after their state directory was moved, or was archived and extracted again, as by a CI cache.
 //!
-//! Records contain absolute paths, because holders of earlier releases read them too. So when a record is read, a path
-//! into the cache of another state directory is redirected to the same file in the current one. This file also allows
-//! for the timestamps that an archive rounds, and detects files that an interrupted extraction left incomplete.
+//! Records contain absolute paths, because they are also read by holders (the background processes that run VMs) of
+//! earlier releases. So when a record is read, a path into the cache of another state directory is redirected to the
+//! same file in the current one. This file also allows for the timestamps that an archive rounds, and detects files
+//! that an interrupted extraction left incomplete.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use crate::model::record::{ImageStamp, Maker};
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 impl ImageStamp {
-    /// Whether a file that now has this stamp is the same as the one that was `recorded`.
+    /// Whether a file that now has this stamp, which is its size and modification time, is the same as the one that was
+    /// `recorded`.
     pub(crate) fn matches(&self, recorded: &Self) -> bool {
         // tar and zip only keep whole seconds, so the time may have been rounded down.
         let rounded_ns = recorded.modified_ns - recorded.modified_ns % NANOS_PER_SECOND;

@@ -1,4 +1,5 @@
-//! Defines the layout of the state directory. Every file name in it is written here, and nowhere else.
+//! Defines the layout of the state directory. Other modules get their paths from here, and only name the entries of
+//! their own caches.
 //!
 //! Each kind of directory has a type, with one method for each of its files:
 //!
@@ -14,6 +15,9 @@
 //!
 //! The methods only compute paths, except that `Paths::open` checks the state directory, and `Paths::prepare_root` and
 //! `Paths::prepare` create directories.
+//!
+//! A *member* is one VM of a cluster, and the *holder* is the background process that runs a cluster's VMs. A *caller*
+//! is the test or command that asks for VMs, possibly from another host.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -91,8 +95,8 @@ paths! { Paths.root:
     names_lock = "names.lock",
     /// The named snapshots.
     snapshots = "snapshots",
-    /// The golden snapshots, which warm starts create and fork. Each is named by a hash of everything that it depends
-    /// on.
+    /// The golden snapshots, which cache the first boot of a VM configuration so that later starts can skip it. Each is
+    /// named by a hash of everything that it depends on.
     goldens = "cache/golden",
     /// The locks and notes of cached test setups. The VMs of a setup are stored as a snapshot.
     setups = "cache/setups",
@@ -276,7 +280,7 @@ impl ClusterPaths {
         state_dir.join("subnets.lock")
     }
 
-    /// The prefix of the label on this cluster's host network links. The holder appends its pid.
+    /// The prefix of the label on this cluster's network interfaces on the host. The holder appends its pid.
     pub(crate) fn link_label(&self) -> String {
         format!("fleetbox {} of ", self.dir.display())
     }
@@ -298,8 +302,8 @@ directory! {
     earlier_consoles = "earlier-consoles.log",
     /// Marks a VM whose first boot has failed.
     first_boot_failed = "never.up",
-    /// The host's total sleep time, in seconds, when the guest was last connected to. If it grows, the guest's clock is
-    /// set.
+    /// How many seconds the host had spent suspended when fleetbox last connected to the guest. If that total has grown
+    /// by the next connection, the guest's clock has fallen behind, and is set.
     host_slept = "host-slept",
     /// The log of the VMM.
     vmm_log = "vmm.log",
@@ -311,7 +315,7 @@ directory! {
     own_kernel = "kernel",
     /// The directory with the state of the VM's TPM.
     tpm = "tpm",
-    /// A test that is paused at this VM holds a share in this file. Removing the file resumes the test.
+    /// A test that is paused at this VM holds a shared lock on this file. Removing the file resumes the test.
     breakpoint = "breakpoint.lock",
     known_hosts = "known_hosts",
     /// Marks a member that is created together with others, until all of them are up. The starting process holds a lock
@@ -411,8 +415,8 @@ impl SnapshotPaths {
         }
     }
 
-    /// A marker file which shows that this golden snapshot's disk can also serve as the provisioned root disk for lean
-    /// boots with this key.
+    /// A marker file which shows that this golden snapshot's disk can also serve as the root disk for lean boots with
+    /// this key. A lean boot skips cloud-init, so it needs a disk that is already provisioned.
     pub(crate) fn root_mark(&self, key: &str) -> PathBuf {
         self.dir.join(format!("{key}.root"))
     }

@@ -2,7 +2,8 @@
 //! with.
 //!
 //! There is no index: a VM exists if its directory contains a record, and listing VMs means walking those directories.
-//! A record does not say whether the VM is running. Only the cluster's holder knows that.
+//! A record does not say whether the VM is running. Only the cluster's *holder*, the background process that runs its
+//! VMs, knows that.
 
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
@@ -142,8 +143,9 @@ impl VmRecord {
                     &record.image_stamp,
                 );
             }
-            // A record that is missing or unreadable may belong to the Go fleetbox. Such a VM must be neither replaced
-            // nor reported as damaged, so it gets an error of its own.
+            // A record that is missing or unreadable may belong to the Go fleetbox, a separate tool that uses the same
+            // state directory. Such a VM must be neither replaced nor reported as damaged, so it gets an error of its
+            // own.
             _ => go_tool::refuse(member)?,
         }
         result.map_err(|e| e.vm(name))

@@ -1,7 +1,7 @@
 //! Reads and writes the record of a snapshot, `snapshot.json`, which lists its VMs and what they need in order to be
 //! restored. This file also checks that a snapshot's files are still as they were saved.
 //!
-//! Saving and restoring happen elsewhere, in the engine and the holder.
+//! Saving and restoring happen elsewhere, in `engine/` and `holder/`.
 
 use std::io::{self, Read};
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Writes and reads a cluster's timeline, the log of everything that was done to its VMs, such as boots and faults. The
-//! holder decides which events to record, and is the only writer.
+//! *holder*, the background process that runs those VMs, decides which events to record, and is the only writer.
 //!
 //! Each line is one [`TimelineEntry`] as a JSON object, with its own format number, because holders of different
 //! releases append to the same file. A line that was cut short, or cannot be understood, does not affect the other
@@ -188,6 +188,7 @@ fn read_entries(file: File, path: &Path, entries: &mut Vec<TimelineEntry>) -> Re
         // Skip a line that is empty, or that a killed holder or a full disk cut short.
         let Ok(mut value) = serde_json::from_slice(line) else { continue };
         format::fill(&mut value, &json!({ FORMAT.field: 1 }));
+        // The empty argument is the command for the error's hint, which `unreadable_entry` does not show.
         let entry = match FORMAT.parse_value(value, path, "") {
             Ok(TimelineLine { entry, .. }) => entry,
             Err(error) => unreadable_entry(&error, entries.last()),

@@ -1,8 +1,8 @@
 //! Computes the Internet checksum (RFC 1071).
 //!
-//! The userspace switch checksums every frame, and cargo builds this library with its user's settings, often
-//! unoptimized. An unoptimized Rust loop costs more than the system call that carries the frame, so x86-64 uses a loop
-//! in assembly.
+//! fleetbox's userspace Ethernet switch checksums every frame, and cargo builds this library with its user's settings,
+//! often unoptimized. An unoptimized Rust loop costs more than the system call that carries the frame, so x86-64 uses a
+//! loop in assembly.
 
 /// The one's complement sum of `start` and the big-endian 16-bit words of `bytes`.
 pub(crate) fn sum(bytes: &[u8], start: u64) -> u16 {

@@ -1,5 +1,6 @@
 //! The result of watching directories with `system::opens`: which files were opened, and whether each was read or
-//! written first. The setup cache uses this to tell a setup's inputs from files that it generated.
+//! written first. A test's *setup* prepares VMs, and is cached until one of its inputs changes. This order tells those
+//! inputs from files that the setup generated.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,5 +1,8 @@
 //! Wraps the process calls that a holder and its warden need: forking, waiting for children, and exiting. It also reads
 //! the parent's start time and a signal disposition.
+//!
+//! The *holder* is the background process that runs a cluster's VMs and network. The *warden* is its parent, which
+//! cleans up if the holder is killed.
 
 use std::io;
 use std::time::{Duration, SystemTime};

@@ -1,5 +1,6 @@
 //! Starts the current executable again as a warden, holder or VMM, and lets the new process recognize that before
-//! `main`. This way any test binary that links the library can run VMs without a separately installed program.
+//! `main`. This way any test binary that links the library can run VMs without a separately installed program. The
+//! *holder* runs a cluster's VMs and network, and the *warden* is its parent, which cleans up after it.
 //!
 //! The parent puts a role and a random token in an environment variable, and passes the child a socket, the *control
 //! connection*. The hook in `holder/entry.rs` then calls [`started_as`]. Three guards keep a process from taking a role

@@ -38,7 +38,7 @@ pub(crate) fn home() -> Result<PathBuf> {
 pub(crate) fn invoking_uid() -> Option<u32> {
     let uid = std::env::var("SUDO_UID").ok()?.parse::<u32>().ok()?;
     // `sudo -u USER` also sets the variable, without granting privileges. Checking for uid 0 would not rule that out,
-    // because an ordinary user's holder is root in its own user namespace.
+    // because an ordinary user's holder (the background process that runs the VMs) is root in its own user namespace.
     (uid != 0 && is_privileged()).then_some(uid)
 }
 

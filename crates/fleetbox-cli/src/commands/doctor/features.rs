@@ -1,4 +1,5 @@
-//! The steps that `doctor --boot --full` adds: a lean boot, a crash test and a container.
+//! The steps that `doctor --boot --full` adds: a lean boot (without systemd and cloud-init), a crash test (of the disk
+//! states that a power cut could leave), and a container.
 //!
 //! Each step starts its own VM, so that one failure does not hide the other results, and returns the text for its row.
 
@@ -37,7 +38,8 @@ pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
         async |vm| guest_script(vm, DOCTOR_SERVICE).sudo().run().await.map(drop),
         async |_, marks| marks.shell(WORKLOAD).await,
         async |vm, marks| {
-            // Each mark stands for one start of the service, and so for one line in each file.
+            // The check gets the marks that `WORKLOAD` had recorded before the crash. Each stands for one completed
+            // start of the service, and so for one line in each file.
             let count = marks.len();
             let line = format!("[ $(wc -l </data/synced) -ge {count} ] && cat /data/unsynced && sudo systemctl start ledger");
             let unsynced = vm.ssh(&line).await?;

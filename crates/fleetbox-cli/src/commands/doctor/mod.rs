@@ -133,9 +133,11 @@ impl Trial {
         let configure = |vm| configure_vm(vm, image, strict);
 
         // Steps `boot` and `stop` use a VM that boots from scratch.
+        // The letter after the random part keeps an all-digit name from being read as a member of the cluster `doctor`.
         let cold = configure(Vm::builder(format!("doctor-{random:08x}x")));
         let cold = cold.on_progress(display.sink("boot")).start().await?;
         let backend = cold.info().await?.backend;
+        // The fake backend, which fleetbox's own tests use, imitates a VM without running a guest OS.
         let has_guest = backend != Backend::Fake;
         let versions =
             if has_guest { cold.ssh(VERSIONS_SCRIPT).await? } else { "no guest".to_owned() };
@@ -150,7 +152,8 @@ impl Trial {
         }
         cold.destroy().await?;
 
-        // Step `fork` starts two VMs from a golden snapshot. All later steps use them.
+        // Step `fork` starts two VMs from a golden snapshot, which is a cached snapshot of a first boot. All later
+        // steps use them.
         let forks =
             Cluster::builder(format!("doctor-{random:08x}y")).size(2).every(configure).warm(true);
         let forks = forks.on_progress(display.cluster_sink()).start().await?;

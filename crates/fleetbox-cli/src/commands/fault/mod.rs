@@ -62,7 +62,7 @@ pub(super) async fn run(args: Fault) -> Outcome {
 async fn blackout(names: &[String]) -> Outcome {
     let vms = super::resolve_all(names)?;
 
-    // The power of a test's VMs is cut by the test's process, which must read their logs first.
+    // Inside `fleetbox test`, that process cuts the power of its own VMs, because it must read their logs first.
     if let Some(first) = vms.first()
         && vms.iter().all(|vm| nested::is_test_vm(vm.name()))
     {

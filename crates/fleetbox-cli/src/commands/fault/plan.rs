@@ -46,7 +46,8 @@ pub(super) async fn replay(name: &str, file: &Path) -> Outcome {
     run_plan(&net::find_cluster(name).await?, &plan).await
 }
 
-/// Runs the plan here or, if the cluster belongs to a test, in the test's process, which holds the VMs.
+/// Runs the plan here or, if the cluster belongs to a test, in the enclosing `fleetbox test` process, which owns the
+/// VMs.
 async fn run_plan(cluster: &Cluster, plan: &FaultPlan) -> Outcome {
     match cluster.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(&vm, NestedAction::RunPlan { plan: plan.to_string() }).await?,

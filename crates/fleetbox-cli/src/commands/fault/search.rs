@@ -31,6 +31,7 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         .repeats(args.repeats)
         .timeout(args.timeout)
         .strict(args.strict || is_strict())
+        // Also run the workload on a paused fork. If it succeeds there, it is talking to some other cluster.
         .control(true)
         .on_progress(|line| eprintln!("{line}"));
     if let Some(time) = args.max_time {
@@ -114,7 +115,8 @@ impl SearchCommands<'_> {
 
             let mut command = scope.shell(&self.args.workload).await?;
             command.env(variables::OPERATION, number.to_string());
-            // A failed command may still have had an effect, so its operation is dropped with an unknown outcome.
+            // The history gets the operation as an `add` by client 0, the only client. A failed command may still have
+            // had an effect, so its operation is dropped with an unknown outcome.
             let operation = history.invoke(0, "add", number);
             let is_acknowledged = scope.run(&mut command).await? == 0;
             if is_acknowledged {

@@ -46,7 +46,7 @@ pub(super) async fn cut_at_flush(args: FlushCutArgs) -> Outcome {
     let names = vms.iter().map(|vm| vm.name().to_owned()).collect();
     let cut = FlushCutOptions { names, nth, from_kib, torn, during, timeout };
 
-    // The power of a test's VMs is cut by the test's process, which holds them.
+    // Inside `fleetbox test`, that process owns the test's VMs, so ask it to cut their power.
     match vms.iter().find(|vm| nested::is_test_vm(vm.name())) {
         Some(vm) => nested::ask(vm, NestedAction::CutAtFlush(cut)).await?,
         None => cut.apply(&net::find_cluster(&machines.names[0]).await?).await?,

@@ -53,6 +53,7 @@ impl Drop for InterruptedReport {
 async fn run_to_end(test: FaultTest, args: FaultTestArgs, mut options: ScopeOptions) -> Outcome {
     if let Some(name) = &args.cluster {
         let cluster = net::find_cluster(name).await?;
+        // Each run uses a fork of this cluster. If the check names the original, it must reach that fork instead.
         options.original = Some(cluster.name().to_owned());
         let report = test.run_with_check(&cluster, host_check(args.check, options)).await?;
         return Ok(print_report(&report, &report.summary(), &args.output));

@@ -1,6 +1,7 @@
 //! `fleetbox fault timeline` prints a cluster's history: its faults, boots, stops, power cuts and so on.
 //!
-//! The history is read from the state directory rather than from the cluster's holder, so no VM needs to be running.
+//! The history is read from the state directory rather than from the cluster's *holder*, the background process that
+//! runs its VMs. So no VM needs to be running.
 
 use std::time::{Duration, SystemTime};
 

@@ -72,7 +72,8 @@ pub(super) async fn run(args: Runner) -> Outcome {
         return Ok(exit_code::INVALID_REQUEST);
     };
 
-    // Unlike `run`, this uses a golden snapshot even for a lean boot, because a test suite has many binaries.
+    // Unlike `run`, this restores a golden snapshot (a cached first boot) even for a lean boot, which skips systemd. A
+    // test suite has many binaries, so saving that snapshot pays off.
     let vm_name = unique_name("runner");
     let Some(vm) = start_temporary_vm(&vm_name, &args.machine, args.cold, args.quiet).await? else {
         return Ok(exit_code::INTERRUPTED);
@@ -206,13 +207,15 @@ impl Job<'_> {
         }
     }
 
-    /// Brings back insta's new snapshots, and then the other output files.
+    /// Brings back the new snapshots of the testing library insta, which are files of expected values, and then the
+    /// other output files.
     async fn collect_results(&self, files: &mut GuestFiles) -> Result<()> {
         let package = cargo_package();
         match &mut files.source {
             FileSource::Shared(share) => {
                 share.check_intact().await?;
-                // The overlay keeps the guest's changes to the workspace apart, so only new snapshots are found there.
+                // The guest writes to an overlay, which keeps its changes apart from the host's files. So any insta
+                // snapshot among those changes is new.
                 if let Some(package) = package
                     && let Ok(package) = package.canonicalize()
                     && let Some(workspace) = self.plan.mount_of(&package)

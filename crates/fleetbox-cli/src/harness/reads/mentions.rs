@@ -1,11 +1,15 @@
 //! Finds the files and variables that a setup's shell command *mentions*, so that they become inputs of the setup.
 //!
+//! A *setup* is a command that prepares a test's VMs. Its result is cached as a snapshot until one of its *inputs*
+//! changes.
+//!
 //! The command has not run yet, so this is a guess. Each word is tried as a path in every way that it could be meant,
 //! and counts if such a file exists. Shell scripts that are found this way are searched too. A wrong guess only costs a
 //! rerun of the setup, whereas a missed file could leave a stale snapshot, so the search errs on the side of too many.
 //!
 //! The search matters even if the whole project counts as an input, because it also finds files that git ignores or
-//! that are outside the project. `visibility` decides whether it can have found everything.
+//! that are outside the project. Whether the command may also read files that it does not mention is a separate
+//! question, which `visibility.rs` answers.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -113,8 +117,8 @@ impl MentionSearch {
             self.search_word(&word.text, false, depth);
         }
 
-        // The name only identifies the usual program if it comes from PATH or an absolute path. `./echo` may be the
-        // project's own wrapper.
+        // A name such as `echo` only means the standard program if it comes from PATH or an absolute path. `./echo` may
+        // be the project's own wrapper.
         let is_usual_program = program == first_word || first_word.starts_with('/');
         let ignores_arguments = NON_READERS.contains(&program)
             || (program == "fleetbox" && SELF_REPORTING.contains(&first_argument));
@@ -143,7 +147,7 @@ impl MentionSearch {
     /// Makes the setup depend on the absence of a file that it tests for, as in `[ -f local.conf ]`.
     fn add_missing_file(&mut self, word: &str) {
         let is_operator = word.starts_with(['-', ']']);
-        // The setup's manifest stores each path. In `[ -n "$TOKEN" ]`, that path would contain a secret.
+        // The path of each input is stored with the snapshot. In `[ -n "$TOKEN" ]`, that path would contain a secret.
         let may_be_secret = word.contains('$') && !word.contains('/');
         if is_operator || may_be_secret {
             return;
@@ -161,6 +165,8 @@ impl MentionSearch {
             if path.exists() {
                 self.search_path(path, is_for_shell, depth);
             } else if word.contains(['*', '?']) && !word.contains("**") {
+                // Only simple patterns are expanded, not recursive ones (`**`). For an unquoted wildcard of either
+                // kind, `visibility.rs` makes the whole project an input.
                 self.search_pattern(&path, is_for_shell, depth);
             }
         }
@@ -224,6 +230,8 @@ impl MentionSearch {
             self.base_directories.extend(real_path.parent().map(Path::to_owned));
             self.search_text(&script, depth + 1);
         }
+        // For a directory, `Reachable` covers everything below it, even through symbolic links, whereas `Content` would
+        // cover only the names in it.
         self.paths.insert(InputPath { path, extent: InputExtent::Reachable });
     }
 }

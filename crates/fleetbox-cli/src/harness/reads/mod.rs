@@ -1,5 +1,6 @@
 //! Works out which host files and variables a setup's command reads, so that its cached snapshot is only reused while
-//! they are unchanged. If that cannot be known, it tells the recorder, which makes the whole project an input.
+//! they are unchanged. If that cannot be known, it tells the library's `InputRecorder`, which makes the whole project
+//! an input. A *setup* is the command that prepares a test's VMs, and its *inputs* are what it depends on.
 //!
 //! Two kinds of program report their own reads: nested `fleetbox` calls, and Python programs, into which
 //! `sitecustomize.py` installs a *tracker*. The shell does not, so its code is analyzed before it runs:
@@ -23,8 +24,8 @@ use self::mentions::find_mentions;
 use self::visibility::{PythonCandidate, check_visibility, unseen_program_reason};
 
 pub(super) const PYTHON_TRACKER: &str = include_str!("sitecustomize.py");
-/// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode sets this variable to prevent
-/// that.
+/// By default, Ansible skips a play whose hosts do not exist, and succeeds. Strict mode, in which a doubtful pass is a
+/// failure, sets this variable to prevent that.
 pub(super) const ANSIBLE_MISMATCH: &str = "ANSIBLE_HOST_PATTERN_MISMATCH";
 
 /// Collects the reads of one run of a setup's command, and passes them to the setup's recorder.

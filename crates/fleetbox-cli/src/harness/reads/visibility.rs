@@ -1,5 +1,6 @@
-//! Decides whether a setup's shell command is *visible*: whether fleetbox learns of every file that it reads. If it is
-//! not, the setup depends on its whole project.
+//! Decides whether a setup's shell command is *visible*: whether fleetbox learns of every file that it reads. A *setup*
+//! prepares a test's VMs, and its result is cached until something that it reads changes. If its command is not
+//! visible, it depends on its whole project.
 //!
 //! This works from a list of what is known to be safe, and anything else is not visible. A command is visible if it
 //! consists of:
@@ -8,8 +9,8 @@
 //! - reads of an existing file that is named by a literal word, because `mentions` is certain to find only those;
 //! - shell scripts that are visible themselves.
 //!
-//! Any other program may be Python, whose tracker reports its reads. That is only known once it has run, so such a
-//! program is returned as a [`PythonCandidate`].
+//! Any other program may be Python, in which fleetbox installs a *tracker* that reports its reads. That is only known
+//! once it has run, so such a program is returned as a [`PythonCandidate`].
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;

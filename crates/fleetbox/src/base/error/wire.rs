@@ -1,4 +1,5 @@
-//! Serializes an [`Error`], so that a holder or a remote engine can send it to the caller.
+//! Serializes an [`Error`], so that it can reach the caller from another process: a holder, which runs a cluster's VMs,
+//! or fleetbox on a remote host.
 //!
 //! An error's source is a trait object, which cannot be serialized. So the error is first converted to a [`WireError`],
 //! which contains only plain data.

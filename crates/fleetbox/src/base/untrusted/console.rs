@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 /// The text with which a kernel announces a panic. It is printed again after the stack trace.
 pub(crate) const KERNEL_PANIC: &str = "Kernel panic - not syncing";
-/// The line that the holder adds to the console log after a reset that nobody requested.
+/// The line that the holder, the process that runs the VM, adds to the console log after a reset that nobody requested.
 pub(crate) const UNEXPECTED_RESET: &str = "fleetbox: the guest has reset without announcing a reboot, as after a triple fault or a watchdog timeout";
 const ESCAPE: char = '\u{1b}';
 const BELL: char = '\u{7}';

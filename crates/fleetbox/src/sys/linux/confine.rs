@@ -143,7 +143,7 @@ impl Confinement {
             enter_namespaces()?;
         }
         if let Files::Root { stage, steps } = &self.files {
-            // The holder's umask makes new directories private, but the child's future user must be able to traverse
+            // The parent's umask makes new directories private, but the child's future user must be able to traverse
             // these.
             let previous_umask = umask(Mode::WGRP | Mode::WOTH);
             make_root(stage, steps)?;

@@ -13,8 +13,8 @@ pub(crate) const TRAVERSE: OFlags = OFlags::PATH;
 /// The name under which the extended attribute that marks a download on macOS appears on Linux.
 pub(crate) const QUARANTINE: &str = "user.com.apple.quarantine";
 
-/// Closes every descriptor numbered `first` or higher. A holder uses this so that it does not keep open what a test
-/// runner has leaked to it.
+/// Closes every descriptor numbered `first` or higher. The holder, the background process that runs a cluster's VMs and
+/// network, uses this so that it does not keep open what a test runner has leaked to it.
 pub(crate) fn close_from(first: RawFd) {
     let first = u32::try_from(first).unwrap_or(0);
     // Kernels before 5.9 lack this call, and the descriptors then simply stay open.

@@ -1,5 +1,5 @@
-//! Runs a host program in a cluster's network namespace, with the caller's own uid and files. This implements
-//! `net run`.
+//! Runs a host program in a cluster's network namespace, with the caller's own uid and files. This implements `net
+//! run`. The namespace belongs to the *holder*, the background process that runs the cluster's VMs.
 //!
 //! The program also gets its own PID namespace, so that nothing it starts can outlive it or the cluster. A process
 //! cannot move itself into a new PID namespace, only its children, so the spawned child forks twice more and stays

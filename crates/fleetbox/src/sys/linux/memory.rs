@@ -1,6 +1,6 @@
 //! Reads from `/proc` how much memory is available, how much running processes use, and whether the kernel has killed
 //! any for lack of memory. The engine uses these figures to decide whether another VM fits. One function also tunes the
-//! holder's allocator.
+//! allocator of the holder, the background process that runs a cluster's VMs and network.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -3,9 +3,10 @@
 //! callers.
 //!
 //! When a cluster starts, `hypervisor` checks that KVM works, and `memory` and `cgroup` report how much memory is free.
-//! The warden enters namespaces with `namespace`. The holder creates its network's devices with `tun`, and captures
-//! frames with `packet`. It starts each VMM through `confine`, which applies `capability`, `landlock` and `seccomp`.
-//! `join` later lets a host program enter the cluster's network.
+//! The warden, a process that starts the holder and cleans up after it, enters namespaces with `namespace`. The holder,
+//! which runs the cluster, creates its network's devices with `tun`, and captures frames with `packet`. It starts each
+//! VMM through `confine`, which applies `capability`, `landlock` and `seccomp`. `join` later lets a host program enter
+//! the cluster's network.
 
 pub(crate) mod capability;
 pub(crate) mod cgroup;

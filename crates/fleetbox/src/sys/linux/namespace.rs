@@ -1,4 +1,5 @@
-//! Creates the holder's PID, user and network namespaces, and probes whether the host allows them.
+//! Creates the holder's PID, user and network namespaces, and probes whether the host allows them. The *holder* is the
+//! background process that runs a cluster's VMs and network.
 //!
 //! The PID namespace ties the VMMs to the holder: the holder is its PID 1, so the kernel kills everything in it when
 //! the holder dies. An ordinary user first needs a user namespace, in which they are root. Entering a namespace changes

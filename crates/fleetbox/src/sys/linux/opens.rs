@@ -1,5 +1,6 @@
-//! Records which files in a set of directories are opened, so that the setup cache can learn which files a setup reads.
-//! It uses inotify(7), which needs no privileges but cannot tell which process opened a file.
+//! Records which files in a set of directories are opened, to learn which files a test's *setup* reads. A setup
+//! prepares VMs, and its result is cached until one of those files changes. It uses inotify(7), which needs no
+//! privileges but cannot tell which process opened a file.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

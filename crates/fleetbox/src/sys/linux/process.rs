@@ -25,8 +25,9 @@ pub(crate) fn gained_privileges_on_exec() -> bool {
     unsafe { libc::getauxval(libc::AT_SECURE) != 0 }
 }
 
-/// Returns a pidfd that becomes readable when this process exits. A caller sends it to the holder, which can then
-/// notice the caller's death even if a forked child keeps the connection open.
+/// Returns a pidfd that becomes readable when this process exits. A test or command sends it to the holder, the
+/// background process that runs its VMs. The holder can then notice the sender's death even if a forked child keeps the
+/// connection open.
 pub(crate) fn own_exit_fd() -> io::Result<Option<OwnedFd>> {
     Ok(Some(pidfd_open(getpid(), PidfdFlags::empty())?))
 }

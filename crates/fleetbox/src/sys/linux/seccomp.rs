@@ -79,8 +79,8 @@ const REFUSED: &[libc::c_long] = &[
 ];
 
 /// Additional calls to deny if the process has no namespaces. It then sees the host's sockets and files, and landlock
-/// does not cover these calls. A VMM gets all of its sockets from the holder, and must not reach the user's D-Bus,
-/// ssh-agent or Docker, or the holder's own socket.
+/// does not cover these calls. A VMM gets all of its sockets from the holder, the process that starts it, and must not
+/// reach the user's D-Bus, ssh-agent or Docker, or the holder's own socket.
 const REFUSED_WITHOUT_NAMESPACES: &[libc::c_long] = &[
     libc::SYS_connect,
     libc::SYS_bind,
@@ -157,8 +157,8 @@ impl Filter {
     /// Also denies punching a hole of exactly one page into a file, with the error of a file system that has no holes.
     /// Larger holes, such as a disk's clusters, are still allowed.
     ///
-    /// QEMU punches such a hole into its memory file for each page that the guest gives to its balloon. In a fork, that
-    /// would zero the page in the shared snapshot.
+    /// QEMU punches such a hole into its memory file for each page that the guest gives to its balloon. If the VM was
+    /// restored from a snapshot, that would zero the page in the snapshot's file, which other VMs share.
     pub(crate) fn deny_page_holes(mut self) -> Self {
         // The arguments are fd, mode, offset and length.
         let punches_hole = has_flag(1, libc::FALLOC_FL_PUNCH_HOLE);

@@ -17,8 +17,8 @@ pub(crate) const QUARANTINE: &str = "com.apple.quarantine";
 /// The default limit on a process's open descriptors (`kern.maxfilesperproc`).
 const DESCRIPTORS_MAX: u64 = 245_760;
 
-/// Closes every descriptor numbered `first` or higher. A holder uses this so that it does not keep open what a test
-/// runner has leaked to it.
+/// Closes every descriptor numbered `first` or higher. The holder, the background process that runs a cluster's VMs and
+/// network, uses this so that it does not keep open what a test runner has leaked to it.
 pub(crate) fn close_from(first: RawFd) {
     // macOS has no close_range(2), so try every possible number. The soft limit may be infinite, and needs a cap.
     let soft_limit = getrlimit(Resource::Nofile).current.unwrap_or(DESCRIPTORS_MAX);

@@ -1,5 +1,6 @@
-//! The macOS stand-in for `sys/linux/namespace.rs`. It reports that namespaces are unavailable, so the holder runs
-//! without them, in a process group that its warden kills.
+//! The macOS stand-in for `sys/linux/namespace.rs`. It reports that namespaces are unavailable, so the holder (the
+//! background process that runs a cluster's VMs and network) runs without them. It gets a process group instead, which
+//! its parent process, the warden, kills when the holder exits.
 
 use std::io;
 

@@ -29,8 +29,8 @@ pub(crate) fn gained_privileges_on_exec() -> bool {
     unsafe { libc::issetugid() != 0 }
 }
 
-/// Always `None`, because macOS has no descriptor for a process that could be sent to the holder. The holder calls
-/// [`peer_exit_fd`] instead.
+/// Always `None`, because macOS has no descriptor for a process that could be sent to the holder, the background
+/// process that runs the VMs. The holder calls [`peer_exit_fd`] instead.
 #[expect(clippy::unnecessary_wraps, reason = "other systems can fail")]
 pub(crate) fn own_exit_fd() -> io::Result<Option<OwnedFd>> {
     Ok(None)

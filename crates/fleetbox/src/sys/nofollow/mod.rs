@@ -76,7 +76,7 @@ pub(crate) fn open_recorded(root: &Path, path: &Path) -> io::Result<File> {
 /// Opens the parent directory of `file`, and returns it with the file's name. `file` is relative to `base` and must not
 /// contain `..`. With `create_missing`, missing directories are created.
 ///
-/// No link below `base` is followed, because a guest with a live mount can create one at any time.
+/// No link below `base` is followed, because a guest that has the directory mounted can create one at any time.
 pub(crate) fn parent_below<'f>(
     base: &Path,
     file: &'f Path,

@@ -1,5 +1,6 @@
 //! Translates a `VzConfiguration` into Virtualization.framework's objects for the platform, boot loader, disks, NICs
-//! and console. The holder has already made every choice, and nothing here overrides one.
+//! and console. The holder, the background process that runs a cluster's VMs and network, has already made every
+//! choice, and nothing here overrides one.
 //!
 //! The bindings mark every method as unsafe. The methods used here only require initialized objects, which `Retained`
 //! guarantees, and macOS 14, which the holder has checked.
@@ -38,13 +39,15 @@ pub(super) fn file_url(path: &Path) -> Built<NSURL> {
         .ok_or_else(|| failed(format!("\"{}\" is not a valid path", path.display())))
 }
 
-/// Wraps a descriptor without taking ownership. It must outlive the handle, because each reset creates the VM again.
+/// Wraps a descriptor without taking ownership. A reset replaces the VM and its handles, and the new VM needs the same
+/// descriptor, so freeing a handle must not close it.
 fn handle(fd: RawFd) -> Retained<NSFileHandle> {
     NSFileHandle::initWithFileDescriptor_closeOnDealloc(NSFileHandle::alloc(), fd, false)
 }
 
-/// Builds and validates the framework's configuration. Also returns the VM's machine identifier, which the framework
-/// generates unless `wanted` contains one.
+/// Builds and validates the framework's configuration from `wanted`, the holder's description of the VM. Also returns
+/// the VM's machine identifier, which the framework generates unless `wanted` contains one. A saved state is tied to
+/// that identifier, so the holder keeps it for resets and restores.
 pub(super) fn configure(
     wanted: &VzConfiguration,
 ) -> Result<(Retained<VZVirtualMachineConfiguration>, Vec<u8>), VzReport> {
@@ -143,7 +146,8 @@ fn served_disk(url: &str) -> Built<VZStorageDeviceConfiguration> {
             &url,
             timeouts::VZ_DISK.as_secs_f64(),
             false,
-            // Even in this mode, macOS 26 sends no flush requests.
+            // Even in this mode, macOS 26 is reported to send no flush requests. The holder then cannot tell which
+            // writes a power cut may lose, so this backend cannot simulate that loss.
             VZDiskSynchronizationMode::Full,
         );
         let server = server.map_err(failed)?;

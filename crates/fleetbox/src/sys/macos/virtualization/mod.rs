@@ -1,4 +1,5 @@
-//! Runs one VM with Apple's Virtualization.framework, inside the VMM process of the `vz` backend.
+//! Runs one VM with Apple's Virtualization.framework, inside the VMM process of the `vz` backend. That process takes
+//! its orders from the *holder*, the background process that runs a cluster's VMs and network.
 //!
 //! The framework aborts the process if a VM is used, or even dropped, anywhere but on its own serial dispatch queue. So
 //! [`VmQueue::call`] only puts the holder's `VzCall` on that queue, and the result comes back later as a `VzReport`
