@@ -27,6 +27,7 @@ impl Packing {
         let decoder: Box<dyn Read + 'a> = match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
             Self::Xz => {
+                // `true` makes the reader continue after the first stream.
                 Box::new(lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB_MAX))
             }
             // This decoder has its own memory limit, of 128 MiB.

@@ -1,7 +1,7 @@
 //! Defines [`CachedImage`], the files of an image that is ready to be the base of a VM's disk.
 //!
-//! Another process may remove an image at any time, unless a VM's record refers to it. A start protects the image until
-//! it has written that record, by holding a shared lock on a file beside it.
+//! Another process may remove an image at any time, unless the stored record of a VM refers to it. A VM's start
+//! protects the image until it has written that record, by holding a shared lock on a file beside it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

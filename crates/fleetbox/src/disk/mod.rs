@@ -1,4 +1,5 @@
-//! The formats of disks and of what is stored on them. Both the engine and the holder use this layer.
+//! The formats of disks and of what is stored on them. Both the engine, which manages a host's images and VMs, and the
+//! holder, which runs one cluster's VMs, use this layer.
 //!
 //! An image passes through these modules on its way to a guest:
 //!

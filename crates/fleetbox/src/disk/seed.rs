@@ -1,8 +1,9 @@
 //! Reads fleetbox's own settings, such as the SSH host key, back from a VM's cloud-init seed.
 //!
 //! The seed is a FAT file system with a file `user-data`. fleetbox's cloud-config in it is one header line followed by
-//! JSON. It is either the whole file, or one part of a MIME message that also contains the caller's user data. A lean
-//! VM has a shell script in place of the file system. The engine writes both forms, in `engine::prepare::seed`.
+//! JSON. It is either the whole file, or one part of a MIME message that also contains the caller's user data. A *lean*
+//! VM, which boots without systemd and cloud-init, has a shell script in place of the file system. The engine writes
+//! both forms, in `engine::prepare::seed`.
 
 use std::io::{self, Read};
 use std::path::Path;

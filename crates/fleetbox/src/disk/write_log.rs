@@ -1,5 +1,6 @@
 //! Writes and reads a *recording*: the writes, discards and flushes that a guest sent to a disk, in order, with the
-//! marks that its workload set. A crash test rebuilds the disk's possible states after a power cut from it.
+//! *marks* by which its workload noted acknowledged writes. A crash test rebuilds the disk's possible states after a
+//! power cut from it.
 //!
 //! The format is that of Linux's dm-log-writes (`drivers/md/dm-log-writes.c`). It has one sector for the header, and
 //! then one sector for each entry, followed by the data if the entry is a write. Each of these sectors starts with four
@@ -35,7 +36,8 @@ const LOG_FUA_FLAG: u64 = 1 << 1;
 const LOG_DISCARD_FLAG: u64 = 1 << 2;
 const LOG_MARK_FLAG: u64 = 1 << 3;
 
-// With these limits, all events fit into one response from an engine.
+// With these limits, all events fit into one response from the engine, the part of fleetbox that manages a possibly
+// remote host.
 const ENTRIES_MAX: u64 = 200_000;
 const MARKS_BYTES_MAX: usize = 1 << 20;
 

@@ -1,8 +1,8 @@
 //! Computes the IP addresses, MAC addresses and interface names in a cluster. Nothing here does I/O.
 //!
 //! Each cluster has a private network, so all clusters can use the same addresses. The main network is 10.213.77.0/24:
-//! the gateway is .1, the host is .2, and the member with index `i` is `10 + i`. Extra networks are numbered from 1,
-//! and use the subnets that follow. Every IPv4 address has an IPv6 counterpart ([`in_ipv6`]).
+//! the gateway is .1, the host is .2, and the *member* (a VM of the cluster) with index `i` is `10 + i`. Extra networks
+//! are numbered from 1, and use the subnets that follow. Every IPv4 address has an IPv6 counterpart ([`in_ipv6`]).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -85,9 +85,9 @@ pub(crate) fn network_of(port: u32) -> u8 {
 
 /// Returns a member's *door*: a MAC address of the gateway that contains the member's IPv4 address.
 ///
-/// On a kernel network, the frames of all members reach the gateway through one tap, and a guest can write any source
-/// address. The kernel therefore replaces the destination of each frame to the gateway with the door of the port where
-/// the frame entered. That tells the gateway which member really sent it.
+/// On a network built from the host kernel's bridge and taps, the frames of all members reach the gateway through one
+/// tap, and a guest can write any source address. The kernel therefore replaces the destination of each frame to the
+/// gateway with the door of the port where the frame entered. That tells the gateway which member really sent it.
 pub(crate) const fn door(member: Ipv4Addr) -> Mac {
     let [a, b, c, d] = member.octets();
     [DOOR_PREFIX[0], DOOR_PREFIX[1], a, b, c, d]

@@ -1,8 +1,9 @@
-//! Defines the data about the guest agent: the addresses of its control channel, whether a VM has an agent, and
-//! [`Via`].
+//! Defines the data about the *guest agent*, the root process in each guest that runs commands without SSH: the
+//! addresses of its control channel, whether a VM has an agent, and [`Via`].
 //!
-//! The control channel is a hidden NIC that leads straight to the holder. Each VM has a separate network for it, so all
-//! VMs use the same addresses there, and a fork does not need to change them.
+//! The control channel is a hidden NIC that leads straight to the holder (the process that runs a cluster's VMs). Each
+//! VM has a separate network for it, so all VMs use the same addresses there, and a VM restored from a snapshot does
+//! not need to change them.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::str::FromStr;
@@ -15,8 +16,8 @@ use crate::base::words::{Worded, words};
 
 /// The MAC address of the control NIC, by which the agent finds it. Snapshots contain it, so it can never change.
 pub(crate) const MAC: &str = "52:54:00:fb:01:01";
-/// Where the agent listens. This is the same IP address as a cluster's first member, because the switch serves only
-/// that subnet.
+/// Where the agent listens. This is the same IP address as a cluster's first member, because fleetbox's userspace
+/// switch serves only that subnet.
 pub(crate) const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 213, 77, 10), 1);
 
 words! {

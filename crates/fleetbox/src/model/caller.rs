@@ -1,4 +1,5 @@
-//! Defines wrapper types that keep the caller's own paths apart from anything that an engine has returned.
+//! Defines wrapper types that keep the caller's own paths apart from anything that an *engine* has returned. An engine
+//! manages one host's VMs, and may run on a remote host.
 //!
 //! A remote host is untrusted, and specs, records and image references all come back from it. If such a value could be
 //! opened as a local path, the host could make the caller upload any file.

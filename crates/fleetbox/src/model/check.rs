@@ -1,6 +1,6 @@
 //! Defines the results of `fleetbox doctor`'s host checks, and the host features that a test can require.
 //!
-//! The engine performs the checks. Nothing here inspects the host.
+//! The engine, which manages a host's VMs, performs the checks. Nothing here inspects the host.
 
 use std::str::FromStr;
 

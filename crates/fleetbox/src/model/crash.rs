@@ -25,7 +25,8 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub(crate) const END_MARK: &str = "dm-log-writes-end";
 /// The maximum length of a mark. It must fit into one sector, together with four 64-bit header fields and a NUL.
 pub(crate) const MARK_BYTES_MAX: usize = 479;
-/// The maximum size of a recording. With this limit, a [`CrashState`] fits into one message to a holder.
+/// The maximum size of a recording. With this limit, a [`CrashState`] fits into one message to a holder (the process
+/// that runs a cluster's VMs).
 pub(crate) const RECORDING_MIB_MAX: u32 = 1024;
 
 words! {
@@ -88,7 +89,8 @@ pub(crate) enum DiskEvent {
 /// Distinguishes a [`RecordingNote`] from a user's mark, which cannot contain a line break.
 const NOTE_PREFIX: char = '\n';
 
-/// An annotation that fleetbox itself adds to a recording. It is stored as a mark, but checks never see it.
+/// An annotation that fleetbox itself adds to a recording. It is stored as a mark, but the user's check of a crash
+/// state never sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RecordingNote {
@@ -335,7 +337,8 @@ impl CrashState {
         let unflushed = self.unflushed_events(events);
         let mut kept = Vec::new();
 
-        // Everything before the last flush is durable, and so is each FUA write after it.
+        // Everything before the last flush is durable, and so is each FUA write after it. Apart from flushes, which are
+        // removed below, those are the only barriers.
         for (index, event) in events[..unflushed.end].iter().enumerate() {
             if index < unflushed.start || event.is_barrier() {
                 kept.push(WritePiece { event: index, range: event.range() });
@@ -360,7 +363,8 @@ impl CrashState {
     }
 }
 
-/// A finding as it is stored beside its recording: the failing state, and the settings needed to replay it.
+/// A *finding*, a failure that a crash test has found, as it is stored beside its recording: the failing state, and the
+/// settings needed to replay it.
 ///
 /// Format 1 lacks the model, the causes and the mount point. Format 3 adds the fields after `check_timeout`. See
 /// [`FindingRecord::with_oldest_format`] for when it is written.

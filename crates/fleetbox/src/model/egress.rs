@@ -1,6 +1,7 @@
 //! Defines [`Egress`], the policy for a guest's outbound traffic, in the form that users write it.
 //!
-//! Destinations are still plain strings here. `policy` parses and evaluates them, and the holder enforces the result.
+//! Destinations are still plain strings here. `policy` parses and evaluates them, and the holder (the process that runs
+//! a cluster's VMs) enforces the result.
 
 use std::fmt;
 

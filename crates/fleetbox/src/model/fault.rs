@@ -1,7 +1,8 @@
-//! Describes the network and disk faults that are active in a cluster. The holder injects and heals them.
+//! Describes the network and disk faults that are active in a cluster. The holder (the process that runs a cluster's
+//! VMs) injects them, and *heals* (ends) them.
 //!
-//! Users see these types, but they are also sent to and from the holder, so the compatibility rules in
-//! `control::message` apply to them.
+//! Users see these types, but they are also sent to and from the holder, which may be from another release. So their
+//! serialized form must stay compatible, by the rules in `control::message`.
 
 use std::fmt;
 use std::time::Duration;

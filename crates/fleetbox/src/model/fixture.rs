@@ -127,8 +127,8 @@ impl FixtureSpec {
         Some(Fixture { host, guest, preserve_modes })
     }
 
-    /// Creates a placeholder drive. A golden snapshot contains these, for the fixtures of the VMs that are restored
-    /// from it later.
+    /// Creates a placeholder drive. A *golden snapshot*, which is taken after a first boot and then shared, contains
+    /// these empty drives. Each VM that is restored from it later fills them with its own fixtures.
     pub(crate) fn blank() -> Self {
         Self { host: PathBuf::new(), guest: String::new(), preserve_modes: false }
     }

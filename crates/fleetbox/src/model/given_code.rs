@@ -1,8 +1,8 @@
 //! Identifies the builds of the kernel and the modules that a caller has given to a VM.
 //!
-//! A start stores this information beside the VM. The health check compares it with what the guest is running, to
-//! notice when a test exercises a different build than the caller intended. Builds are told apart by the *build ID*
-//! that the linker writes into each binary.
+//! A start stores this information beside the VM. The health check, which inspects a guest after a test, compares it
+//! with what the guest is running, to notice when a test exercises a different build than the caller intended. Builds
+//! are told apart by the *build ID* that the linker writes into each binary.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ pub(crate) struct GivenCode {
     pub modules: Vec<GivenModule>,
     /// Whether the files were uploaded from another host, where the engine cannot see if they change.
     pub was_uploaded: bool,
-    /// The SSH host key of the VM whose start read the files. A fork of its snapshot has a different key.
+    /// The SSH host key of the VM whose start read the files. A VM restored from its snapshot has a different key.
     pub host_key: String,
 }
 
@@ -38,7 +38,8 @@ pub(crate) struct GivenKernel {
 pub(crate) struct GivenModule {
     /// The caller's file, or the package that contains it.
     pub path: PathBuf,
-    /// The file's stamp when the VM started, to detect changes. `None` for a package.
+    /// A fingerprint of the file's inode, size and modification time when the VM started, to detect changes. `None` for
+    /// a package.
     pub stamp: Option<String>,
     pub build: ModuleBuild,
     /// Whether the caller has added it to a kernel's modules.

@@ -135,7 +135,7 @@ pub struct DiskImpairment {
     pub read_errors: bool,
     /// Whether every write and discard fails. Flushes do not fail.
     pub write_errors: bool,
-    /// The delay added to each flush of a durable disk.
+    /// The delay added to each flush of a durable disk, one that loses unflushed writes in a power cut.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flush_delay: Option<Duration>,
     /// The number of the one write that fails, counted from 1.

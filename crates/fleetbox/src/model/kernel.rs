@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::error::{Error, Result};
 
-/// The guest path of the fixture that contains the kernel's modules. The guest substitutes the kernel release, which
-/// may differ at each start.
+/// The guest path of the *fixture* (a read-only copy of a host directory) that contains the kernel's modules. The guest
+/// substitutes the kernel release, which may differ at each start.
 pub(crate) const MODULES: &str = "/lib/modules/$(uname -r)";
 
 /// The maximum size of a kernel configuration file.
@@ -39,7 +39,7 @@ pub(crate) struct KernelSpec {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lean: bool,
     /// Whether the caller adds modules to the image's own kernel. The modules fixture cannot show this, because a
-    /// golden snapshot has only placeholder fixtures.
+    /// golden snapshot, the shared snapshot of a first boot, has only empty drives in place of its fixtures.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub extends_image: bool,
 }

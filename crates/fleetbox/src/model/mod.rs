@@ -5,11 +5,12 @@
 //!
 //! 1. The caller's options become a `spec`, whose parts are defined in `disk`, `fixture`, `mount`, `nic`, `egress`,
 //!    `kernel`, `hardware` and `user_data`. `caller` marks the paths in it that may be uploaded to a remote host.
-//! 2. A `request` carries the spec to the engine, which chooses a backend (`machine`) and assigns an `address`.
+//! 2. A `request` carries the spec to the engine, which manages a host's VMs. It chooses a backend (`machine`) and
+//!    assigns an `address`.
 //! 3. The engine stores the new VM as a `record`. `file_name` guards the fields that become file names, and
 //!    `given_code` identifies a custom kernel's builds.
-//! 4. The engine sends the holder a boot `plan`. `saved` adds the plans for saving and restoring a snapshot, and `vz`
-//!    defines the holder's messages to the VMM on macOS.
+//! 4. The engine sends the holder (the process that runs a cluster's VMs) a boot `plan`. `saved` adds the plans for
+//!    saving and restoring a snapshot, and `vz` defines the holder's messages to the VMM on macOS.
 //!
 //! For a running cluster, `policy` and `special` decide which outbound traffic is allowed, `fault` and `impairment`
 //! describe injected faults, and `timeline` describes what has happened. `agent` contains the guest agent's settings,

@@ -1,7 +1,7 @@
 //! Defines and validates live mounts: host directories that a guest shares with the host while it runs.
 //!
-//! Unlike a fixture, a live mount is not a copy. The checks here only examine the paths, and never the directory
-//! itself.
+//! A *fixture*, in contrast, is a read-only copy of a directory. The checks here only examine the paths, and never the
+//! directory itself.
 
 use std::path::PathBuf;
 

@@ -2,7 +2,7 @@
 //!
 //! A [`Nic`] is what the user asks for, and names its network. When the VM is created, [`numbers`] gives each network
 //! name a number within the cluster. That number and the NIC's position determine its addresses, which a [`PlacedNic`]
-//! contains. The holder creates the actual devices.
+//! contains. The holder (the process that runs a cluster's VMs) creates the actual devices.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -270,9 +270,9 @@ pub(crate) fn place(member: Ipv4Addr, position: u8, nic: &Nic, number: u8) -> Pl
 
 /// Returns the network number for each of a new member's NICs.
 ///
-/// All members must agree on a network's number, because it selects the subnet. `known` contains the name and number
-/// of each network that other members use. A new network gets the NIC's entry in `preferred` if that number is free,
-/// and otherwise the lowest free number. A fork prefers the numbers that its VM was saved with.
+/// All members must agree on a network's number, because it selects the subnet. `known` contains the name and number of
+/// each network that other members use. A new network gets the NIC's entry in `preferred` if that number is free, and
+/// otherwise the lowest free number. A VM restored from a snapshot prefers the numbers that it was saved with.
 pub(crate) fn numbers(
     mut known: Vec<(String, u8)>,
     nics: &[Nic],

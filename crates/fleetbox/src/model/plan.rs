@@ -1,7 +1,8 @@
 //! Defines the boot plan, which contains everything that a backend needs to start one VM.
 //!
-//! The engine builds the plan from a VM's record (`engine/launch/plan.rs`), and sends it to the holder. All choices are
-//! already made and all paths are resolved, so a backend never reads the store.
+//! The engine, which manages a host's VMs, builds the plan from a VM's stored record (`engine/launch/plan.rs`). It
+//! sends the plan to the holder, the process that runs a cluster's VMs. All choices are already made and all paths are
+//! resolved, so a backend never looks anything up in the state directory.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -129,7 +130,7 @@ pub(crate) struct BootPlan {
     pub restore: Option<Box<Restore>>,
     /// The file of the VM's memory reservation, if it has one. The holder shares the reservation while the VM runs.
     pub memory: Option<PathBuf>,
-    /// The read-only drives that contain the fixtures.
+    /// The read-only drives that contain the *fixtures*, which are copies of host directories.
     pub fixtures: Vec<Drive>,
     /// Only applies if the CPUs are emulated.
     pub turns: Turns,

@@ -55,7 +55,7 @@ pub(crate) struct VmRecord {
     pub placed_disks: Vec<PlacedDisk>,
     /// Additional names by which the other members can resolve this VM.
     pub aliases: Vec<Name>,
-    /// The VM's label in its test.
+    /// The VM's short name within its test, such as `web`. Unlike `name`, it need not be unique on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<Name>,
     /// The snapshot that the VM was last saved in or forked from.
@@ -64,7 +64,8 @@ pub(crate) struct VmRecord {
     pub machine_id: Option<String>,
     /// Whether the disk is removed when the VM is.
     pub ephemeral: bool,
-    /// Whether the VM only runs in order to be saved as a golden snapshot.
+    /// Whether the VM only runs in order to be saved as a *golden snapshot*, from which VMs with the same configuration
+    /// are restored instead of booting.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub golden: bool,
     /// The time in UTC, in the format of RFC 3339.
@@ -87,7 +88,8 @@ pub(crate) struct ImageStamp {
 }
 
 impl VmRecord {
-    /// Whether the guest uses a lean boot, with fleetbox's own init. A fake VM has no guest, so it never does.
+    /// Whether the guest uses a lean boot, with fleetbox's own init in place of systemd and cloud-init. A fake VM has
+    /// no guest, so it never does.
     pub(crate) fn is_lean(&self) -> bool {
         self.spec.kernel.lean && self.backend.capabilities().guest
     }
@@ -140,7 +142,8 @@ pub(crate) struct SavedMember {
     /// The VM's disk and the layers below it, without the image, as files in the member's directory.
     #[serde(deserialize_with = "file_name::read")]
     pub layers: Vec<String>,
-    /// The token that the snapshot helper in the guest is waiting for.
+    /// The token that the snapshot helper is waiting for. That program in the guest gives a restored VM its new
+    /// identity.
     pub token: String,
     /// The VMM and host that can restore it.
     pub maker: Maker,

@@ -1,7 +1,7 @@
 //! Defines the arguments of the requests that a caller sends to an engine, most importantly [`StartRequest`].
 //!
-//! The engine may run on a remote host, so these types are serializable. Fields marked `#[serde(skip)]` stay with the
-//! caller.
+//! An *engine* manages one host's images, snapshots and VMs. It may run on a remote host, so these types are
+//! serializable. Fields marked `#[serde(skip)]` stay with the caller.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub(crate) struct StartRequest {
     pub cluster: Option<Name>,
     /// The preferred index for a new VM. If it is taken or `None`, the VM gets the lowest free index.
     pub index: Option<usize>,
-    /// The label of a new VM in its test.
+    /// The short name of a new VM within its test, such as `web`.
     pub label: Option<Name>,
     pub spec: VmSpec,
     /// The settings that the caller has set explicitly, such as `kernel.initrd`. In the spec, a default looks the same
@@ -45,8 +45,11 @@ pub(crate) struct StartRequest {
     pub network: Option<NetworkKind>,
     /// Where the VM comes from, if this start creates it.
     pub origin: Origin,
+    /// Whether the VM keeps running when no process uses it any more.
     pub detached: bool,
+    /// Whether the VM's disk is deleted once no process uses it.
     pub ephemeral: bool,
+    /// Whether the VM gets an address at which programs on the host can reach it directly.
     pub host_routable: bool,
     /// Whether to leave the VM running if it fails to become ready.
     pub keep_failed: bool,
@@ -101,11 +104,11 @@ pub(crate) enum Origin {
     /// The VM boots its image.
     #[default]
     Boot,
-    /// The VM boots its image, to be saved as a golden snapshot.
+    /// The VM boots its image, to be saved as a *golden snapshot*, the snapshot of a finished first boot.
     Golden,
     /// The VM is restored from a golden snapshot, which all VMs with the same configuration share.
     Warm,
-    /// The VM is a fork of a snapshot.
+    /// The VM is a *fork*: a copy of a VM in a named snapshot, with its own identity.
     Snapshot(SnapshotMemberId, Forking),
 }
 
@@ -182,7 +185,7 @@ impl SnapshotId {
     }
 }
 
-/// Selects one of the logs of a VM or its holder.
+/// Selects one of the logs of a VM or of its holder, the process that runs a cluster's VMs.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum LogKind {
     Console,
@@ -209,7 +212,8 @@ pub(crate) struct LayerPlan {
     pub kernel_of: Option<SafeFileName>,
 }
 
-/// Selects one of the files that the setup cache keeps for a *family*: the cached versions of one setup.
+/// Selects one of the files that the setup cache keeps for a *family*: the cached versions of one *setup*, the
+/// preparation that runs once before a test's VMs are forked.
 ///
 /// The engine stores `Inputs` and `Failure` without interpreting them.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -1,8 +1,8 @@
 //! Defines the plans that tell a backend how to save a running VM in a snapshot, and how to restore one.
 //!
 //! A restored guest wakes up with the host name, keys and addresses that it was saved with. A *snapshot helper*
-//! therefore waits inside the guest while it is saved. After a restore, the holder sends the helper a new [`Identity`]
-//! to apply.
+//! therefore waits inside the guest while it is saved. After a restore, the holder (the process that runs a cluster's
+//! VMs) sends the helper a new [`Identity`] to apply.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,7 +1,7 @@
 //! Defines the entries of a cluster's timeline, and formats them for display.
 //!
-//! The timeline is the holder's log of what happened to a cluster and its members, such as boots, power cuts and
-//! faults.
+//! The timeline is a log of what happened to a cluster and its VMs, such as boots, power cuts and faults. It is written
+//! by the *holder*, the process that runs a cluster's VMs.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};

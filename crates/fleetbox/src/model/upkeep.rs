@@ -1,7 +1,8 @@
 //! Lists the systemd units with which distributions maintain themselves, such as package updates and log rotation.
 //!
-//! No test asks for this background work. The health check uses the list to recognize failures of these units. The
-//! snapshot helper restarts their timers last, and not at all during a crash test.
+//! No test asks for this background work. The health check, which searches a guest's logs for problems, uses the list
+//! to recognize failures of these units. The snapshot helper, which runs in a guest while it is saved and restored,
+//! restarts their timers last, and not at all during a crash test.
 
 /// A regular expression for the unit names, without `.timer` or `.service`. It must mean the same in Rust, Python and
 /// grep.

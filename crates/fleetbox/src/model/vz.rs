@@ -1,5 +1,5 @@
-//! Defines the protocol between the holder and the VMM of the `vz` backend, which uses Apple's
-//! Virtualization.framework.
+//! Defines the protocol between the holder (the process that runs a cluster's VMs) and the VMM of the `vz` backend,
+//! which uses Apple's Virtualization.framework.
 //!
 //! The VMM is a signed copy of the current executable. The holder sends it one [`VzCall`] at a time as a JSON line, and
 //! the VMM makes the framework call and answers with a [`VzReport`]. Because the calls are plain data, the logic that
@@ -42,7 +42,7 @@ pub(crate) struct VzConfiguration {
     pub loader: VzLoader,
     /// The URL of the NBD server that provides the root disk.
     pub disk_url: String,
-    /// The extra disks, which are raw and read-only.
+    /// The other drives, such as the cloud-init seed, which are raw and read-only.
     pub drives: Vec<VzDrive>,
     #[serde(rename = "cards")]
     pub nics: Vec<VzNic>,

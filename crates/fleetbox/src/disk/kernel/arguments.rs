@@ -1,8 +1,8 @@
 //! Builds a guest kernel's command line from the console, the image's arguments, fleetbox's own, and the caller's.
 //!
-//! fleetbox's arguments make cloud-init read the seed, shorten the boot, and work around problems of emulation. Each
-//! one makes the guest differ from a stock boot, so `docs/src/guest-differences.md` must list it. The caller can remove
-//! most of them with `fleetbox.omit=NAME`.
+//! fleetbox's arguments make cloud-init read the *seed* (the drive with its configuration), shorten the boot, and work
+//! around problems of emulation. Each one makes the guest differ from a stock boot, so `docs/src/guest-differences.md`
+//! must list it. The caller can remove most of them with `fleetbox.omit=NAME`.
 
 use crate::model::kernel::omitted_arguments;
 use crate::model::machine::{Accel, Backend};

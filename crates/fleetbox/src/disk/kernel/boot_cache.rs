@@ -42,8 +42,8 @@ const HOOK: &str = "conf/param.conf";
 /// The path at which the hook expects the caches.
 const ARCHIVE: &str = "fleetbox-boot-cache.tar";
 
-/// Appends the caches on the disk `booted`, whose first boot has finished, to the image's decompressed `initrd`.
-/// Returns `None` if there are no caches, or if this initrd would not run the hook.
+/// Reads the caches from the disk `booted`, whose first boot has finished, and appends them to the image's decompressed
+/// `initrd`. Returns `None` if there are no caches, or if this initrd would not run the hook.
 pub(crate) fn initrd_with_caches(initrd: Vec<u8>, booted: &DiskChain) -> Result<Option<Vec<u8>>> {
     append_caches(initrd, booted)
 }
@@ -95,6 +95,7 @@ fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
                 if path.contains(location.marker) {
                     append_entry(&mut archive, root, &path)?;
                 }
+                // With `false`, a symbolic link is not followed, so the walk stays inside this tree.
                 if root.inode(&path, false).is_some_and(|inode| inode.kind == InodeKind::Directory)
                 {
                     pending_dirs.push(path);

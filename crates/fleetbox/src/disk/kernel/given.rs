@@ -49,6 +49,7 @@ pub(crate) fn copies(kernel: &KernelSpec, paths: &AddedPaths) -> Vec<PathBuf> {
 /// Hard-links the copies into another directory, such as a snapshot's. That is safe because they are never modified:
 /// the next start creates new files.
 pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> Result<()> {
+    // This file identifies the builds of the caller's kernel and modules.
     optional::link(&from.code(), &to.code())?;
     for (source, target) in copies(kernel, from).into_iter().zip(copies(kernel, to)) {
         // Unless the caller supplied an initrd, this file only exists if an initramfs was generated.
@@ -98,7 +99,8 @@ fn copy_kernel(
         packed::unpack_kernel(read(source)?).map_err(|problem| refused(&problem, &hint))?;
     header::check_format(&kernel, spec.arch).map_err(|problem| refused(&problem, &hint))?;
 
-    // A bzImage takes seconds to decompress itself under emulation, so a lean boot starts the vmlinux inside it.
+    // A bzImage takes seconds to decompress itself under emulation, so a lean boot, which skips systemd and cloud-init
+    // for speed, starts the vmlinux inside it.
     let cached_vmlinux =
         if spec.kernel.lean { cache_bootable_vmlinux(state, source, &kernel)? } else { None };
 

@@ -1,4 +1,5 @@
-//! Generates a minimal initramfs, for a lean boot or for a kernel that the caller supplies.
+//! Generates a minimal initramfs, for a *lean boot* (which skips systemd and cloud-init) or for a kernel that the
+//! caller supplies.
 //!
 //! A kernel whose disk drivers are modules cannot mount its root without help. This initramfs contains one program,
 //! `/init`, which loads those *early modules*, mounts the root and executes the real init.
@@ -298,6 +299,7 @@ fn build_archive(
 ) -> Vec<u8> {
     let kernel = &spec.kernel;
     let root_type = kernel.root_type();
+    // A lean boot's init is a shell script.
     let init_path =
         if kernel.lean { "/bin/sh" } else { kernel.argument("init").unwrap_or("/sbin/init") };
     let mut init = InitProgram::new(spec.arch);
@@ -348,7 +350,8 @@ fn build_archive(
 }
 
 /// Adds a mount for each override, and returns the cpio entries of the files to be mounted. If a mount fails, the boot
-/// goes on, and the health check notices if the wrong module was loaded.
+/// goes on, and the health check, which later compares the loaded modules with the caller's, notices if the wrong
+/// module was loaded.
 fn mount_overrides(init: &mut InitProgram, overrides: &[ImageOverride]) -> Vec<u8> {
     let mut entries = Vec::new();
     for (index, image_override) in overrides.iter().enumerate() {

@@ -271,6 +271,7 @@ pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
     let member = MemberPaths::at(plan.disk.parent().unwrap_or(&plan.disk).to_owned());
     let overlays = std::iter::once(&plan.disk).chain(&plan.layers);
     let disk = DiskChain::open(&plan.state_dir, &plan.image, overlays)?;
+    // A disk that was never written still has the image's kernel, which is the one in the plan.
     if disk.is_unmodified() {
         return Ok(None);
     }
@@ -280,6 +281,7 @@ pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
     let partitions = find::read_partitions(&disk, &disk_name)?;
     let found = match find::find_boot(&disk, &budget, &partitions, &disk_name) {
         Ok(found) => found,
+        // No kernel can be read from the disk any more, but the guest's own boot loader may still find one.
         Err(error) if may_boot_with_loader(&error, &partitions) => {
             let kind = plan.backend.capabilities().firmware;
             let files = firmware::find(kind, &plan.program, plan.arch, Firmware::Uefi)
@@ -289,8 +291,8 @@ pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
         Err(error) => return Err(error),
     };
 
-    // Comparing stamps avoids reading the files. They are usually the ones in the plan, or were extracted for an
-    // earlier boot of this VM.
+    // A *stamp* is a fingerprint of the files' inodes, so comparing stamps avoids reading the files. The files are
+    // usually the ones in the plan, or were extracted for an earlier boot of this VM.
     let stamp = found.stamp();
     let is_current = |dir: &Path| read_record(dir).is_some_and(|record| record.stamp == stamp);
     let vm_dir = member.own_kernel();

@@ -21,7 +21,8 @@ const REQUIRED_DRIVERS: [&str; 3] = ["virtio_pci", "virtio_blk", "virtio_net"];
 /// as a dependency.
 const COMMON_MODULES: [&str; 5] =
     ["virtio_rng", "virtio_balloon", "unix", "af_packet", "crc32c_generic"];
-/// File systems that every boot mounts. A golden snapshot boots without the modules drive, so it could not load them.
+/// File systems that every boot mounts. The caller's modules are on a separate *modules drive*. The first boot for a
+/// golden snapshot, from which later VMs are restored, lacks that drive, so it could not load them.
 const MOUNTED_AT_BOOT: [&str; 2] = ["configfs", "binfmt_misc"];
 /// What systemd and cloud-init use before the modules drive is mounted.
 const FULL_BOOT_MODULES: [&str; 10] = [
@@ -156,6 +157,7 @@ fn parse_modules_dep(text: &str) -> BTreeMap<String, Vec<&str>> {
 fn required_modules(spec: &VmSpec) -> Vec<&str> {
     let mut names = REQUIRED_DRIVERS.to_vec();
     names.push(spec.kernel.root_type());
+    // A lean boot skips systemd and cloud-init.
     if !spec.kernel.lean {
         // The cloud-init seed is a FAT file system.
         names.push("vfat");

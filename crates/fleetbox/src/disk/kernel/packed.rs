@@ -86,6 +86,7 @@ pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
         match through_program("xz -d --single-stream --memlimit=256MiB", bytes) {
             Ok(output) => read_bounded(output),
             Err(input) => {
+                // `false` makes the reader stop after the first stream.
                 read_bounded(lzma_rust2::XzReader::new_mem_limit(input, false, XZ_MEMORY_KIB_MAX))
             }
         }

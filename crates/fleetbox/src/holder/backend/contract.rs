@@ -1,5 +1,6 @@
-//! The interface between the holder and a backend. `BackendVm` lists what can be done with a running VM, and
-//! `SaveBarrier` synchronizes the VMs that are saved in one snapshot.
+//! The interface between the holder (the process that runs a cluster's VMs) and a *backend*, which drives one kind of
+//! VMM. `BackendVm` lists what can be done with a running VM, and `SaveBarrier` synchronizes the VMs that are saved in
+//! one snapshot.
 //!
 //! Nothing here is specific to one VMM.
 
@@ -47,7 +48,7 @@ pub(crate) trait BackendVm: Send + Sync {
     /// Asks the guest's balloon driver to give up `mib` of its memory, which it may do later. Zero returns all memory
     /// to the guest.
     fn set_balloon(&self, mib: u32) -> VmFuture<'_, ()>;
-    /// Replaces the root disk's impairment. The default impairment heals the disk.
+    /// Replaces the root disk's *impairment*, its injected slowness and errors. The default value removes them all.
     fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()>;
     /// Unplugs the cables of these NICs, and plugs in all others. The main NIC is number 0.
     fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
@@ -69,7 +70,8 @@ pub(crate) trait BackendVm: Send + Sync {
     ) -> VmFuture<'a, ()> {
         Box::pin(async { Ok(()) })
     }
-    /// The VM's durable disks, by name. The holder serves these disks itself, and keeps their write caches.
+    /// The VM's *durable disks*, which lose unflushed writes in a power cut, by name. The holder serves these disks
+    /// itself, and keeps their write caches.
     fn durable_disks(&self) -> BTreeMap<String, Arc<DurableDisk>> {
         BTreeMap::new()
     }
@@ -156,7 +158,8 @@ pub(crate) struct SaveBarrier {
     members: usize,
     /// The number of VMs that have paused, or `None` once one has failed.
     paused_count: watch::Sender<Option<usize>>,
-    /// Whether the caller has *prepared* the guests by starting the snapshot helper in each. Unset until it reports.
+    /// Whether the caller has *prepared* the guests by starting the snapshot helper in each, the program that gives a
+    /// restored guest its new identity. Unset until it reports.
     prepared: Arc<SetOnce<bool>>,
     /// Whether [`SaveBarrier::wait`] has returned false on this handle. Unlike the other fields, it is not shared.
     has_given_up: AtomicBool,

@@ -16,7 +16,7 @@ const KILLED_BY: &str = "its VMM was killed by signal";
 /// VMMs catch SIGTERM and SIGINT, and exit with status 0.
 const ASKED_TO_QUIT: &str = "its VMM was asked to quit";
 
-/// Describes the exit of a VMM that the holder did not kill.
+/// Describes the exit of a VMM that fleetbox did not kill.
 ///
 /// `memory_ran_out` means that the OOM killer struck in any cgroup while the VMM ran. The kernel only provides a count
 /// of such kills, so the message cannot claim that this VMM was the victim.

@@ -1,10 +1,11 @@
 //! Runs a VM on one of the backends: `qemu`, `cloud_hypervisor`, `vz` (Apple's Virtualization.framework) or `fake`.
 //!
 //! A backend sees only a [`BootPlan`], which describes the VM and lists its files, and some file descriptors. It never
-//! uses the store to find anything. A start takes this path:
+//! looks anything up in the state directory. A start takes this path:
 //!
 //! 1. `boot` opens a network port for each NIC, and calls the backend that the plan selects.
-//! 2. The backend builds the VMM's arguments. If the holder serves a disk itself, `block` starts an NBD server for it.
+//! 2. The backend builds the VMM's arguments. If the holder (the process that runs a cluster's VMs) serves a disk
+//!    itself, `block` starts an NBD server for it.
 //! 3. `vmm` spawns the VMM, and `server` spawns the processes that implement a TPM or a live mount. Each runs in a
 //!    sandbox from `confine`, which `unconfined` replaces on systems other than Linux.
 //! 4. The backend connects to the VMM and returns a `BackendVm` (see `contract`), through which the holder pauses,
@@ -66,7 +67,8 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
 /// Starts the VM of `plan`, and returns once its VMM responds. A restored VM is running by then, but its ports are not
 /// connected to the network yet.
 ///
-/// `ports` contains the number of a network port for each NIC. `control_end` is the descriptor for the control NIC.
+/// `ports` contains the number of a network port for each NIC. `control_end` is the descriptor for the control NIC, a
+/// hidden one for fleetbox's agent in the guest.
 pub(crate) async fn boot(
     plan: &BootPlan,
     network: &crate::holder::net::Network,

@@ -20,7 +20,8 @@ pub(super) fn patterns(backend: Backend, has_memory_file: bool) -> &'static [&'s
         // cloud-hypervisor has no log level that omits warnings.
         Backend::CloudHypervisor => &[
             // The balloon tries to punch a hole into the memory file for each page (`release_memory_range`). That fails
-            // in a fork, whose file is shared with all other forks and must stay read-only.
+            // in a VM restored from a snapshot, because all such VMs share the snapshot's file, which must stay
+            // read-only.
             "Failed to release memory for PFN",
             "Failed to release reported memory range",
             // The tap is in another network namespace. The guest therefore gets an MTU of 1500, not the tap's 65,521.

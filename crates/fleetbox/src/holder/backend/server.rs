@@ -1,8 +1,8 @@
 //! Starts a VM's *device servers*, the separate processes that implement a device for the VMM: swtpm for the TPM, and
-//! one virtiofsd for each live mount.
+//! one virtiofsd for each *live mount*, a host directory that is shared with the running guest.
 //!
-//! Each server is a sandboxed child of the holder, and talks to the VMM over a socket that both inherit. `vmm` kills
-//! the servers when the VM ends. Nothing here depends on which VMM is used.
+//! Each server is a sandboxed child of the holder (the process that runs a cluster's VMs), and talks to the VMM over a
+//! socket that both inherit. `vmm` kills the servers when the VM ends. Nothing here depends on which VMM is used.
 
 use std::fs::File;
 use std::io;
@@ -127,8 +127,8 @@ fn connected_listener(dir: &Path) -> io::Result<(UnixStream, UnixListener)> {
     Ok((connection, listener))
 }
 
-/// The user and group IDs of whoever started the holder, as seen in the holder's user namespace. Under sudo, they
-/// belong to the invoking user.
+/// The user and group IDs of the *caller*, who started the holder, as seen in the holder's user namespace. Under sudo,
+/// they belong to the invoking user.
 pub(super) fn caller_ids() -> (u32, u32) {
     if let Some(ids) = user::invoking_ids()
         && user::is_privileged()

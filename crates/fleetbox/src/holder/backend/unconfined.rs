@@ -1,7 +1,8 @@
 //! Replaces the `confine` module on systems other than Linux, where fleetbox has no sandbox for VMMs.
 //!
-//! A VMM runs there with all the rights of the holder's user. These functions only choose its working directory,
-//! whether it may dump core, and whether it exits with the holder. They start no VM.
+//! A VMM runs there with all the rights of its parent, the holder (the process that runs a cluster's VMs). These
+//! functions only choose its working directory, whether it may dump core, and whether it exits with the holder. They
+//! start no VM.
 
 use std::io;
 use std::path::Path;
@@ -31,8 +32,8 @@ pub(super) fn for_vmm(
     Ok(Limits { arguments, core_files: env::vmm_core_files(), directory: directory.to_owned() })
 }
 
-/// Returns the process settings for a device server. A live mount is refused, because only a sandbox can keep the guest
-/// inside the mounted directory.
+/// Returns the process settings for a device server. A live mount, which shares a host directory with the guest, is
+/// refused, because only a sandbox can keep the guest inside the mounted directory.
 pub(super) fn for_server(
     _plan: &BootPlan,
     _program: &Path,
@@ -49,8 +50,8 @@ pub(super) fn for_server(
     }
 }
 
-/// Whether this QEMU supports `exit-with-parent`, which ends it with its holder even if the warden is killed too. Older
-/// versions refuse to start with that option.
+/// Whether this QEMU supports `exit-with-parent`, which ends it with its holder even if the warden, the holder's parent
+/// that would clean up after it, is killed too. Older versions refuse to start with that option.
 fn can_exit_with_parent(qemu: &Path) -> io::Result<bool> {
     #[expect(clippy::disallowed_methods, reason = "only QEMU knows its options")]
     let help = std::process::Command::new(qemu).arg("-help").output()?;

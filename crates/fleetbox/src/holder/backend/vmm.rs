@@ -27,7 +27,7 @@ use crate::model::spec::Name;
 use crate::store::logs;
 use crate::sys::{fd, memory, nofollow};
 
-/// How long a VMM may take to exit after one of its device servers has exited successfully.
+/// How long a VMM may take to exit after one of its device servers (swtpm or virtiofsd) has exited successfully.
 const EXIT_AFTER_SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much of the VMM's log an error shows.
 const LOG_TAIL_BYTES: u64 = 2048;
@@ -62,7 +62,8 @@ pub(super) enum VmEvent {
 pub(super) type VmEvents = mpsc::UnboundedSender<VmEvent>;
 
 impl Vmm {
-    /// Spawns the plan's VMM and its device servers. The VMM's log begins with its command line.
+    /// Spawns the plan's VMM and its *device servers*, the processes that implement a TPM or a shared directory. The
+    /// VMM's log begins with its command line.
     ///
     /// The sandbox exposes only the plan's files, and `memory_file` if the guest's memory is in a file. The VMM
     /// inherits each descriptor in `fds` under the number that is paired with it.
@@ -92,7 +93,8 @@ impl Vmm {
         let program = plan.program.canonicalize()?;
         #[expect(clippy::disallowed_methods, reason = "a backend starts its VMM")]
         let mut command = std::process::Command::new(&program);
-        // Standard error only takes a detour through the holder if there is something to filter out.
+        // Standard error only takes a detour through the holder (the process that runs a cluster's VMs) if there is
+        // something to filter out.
         let noise = noise::patterns(plan.backend, memory_file.is_some());
         let stderr = if noise.is_empty() { log.try_clone()?.into() } else { Stdio::piped() };
         command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(stderr);

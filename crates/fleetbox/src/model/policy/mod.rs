@@ -1,11 +1,12 @@
-//! Decides whether a member's egress policy allows a connection or a DNS query. Nothing here does I/O.
+//! Decides whether the egress policy of a *member*, a VM in a cluster, allows a connection or a DNS query. Nothing here
+//! does I/O.
 //!
 //! A user's [`Egress`] policy is parsed into a [`CheckedEgress`]. Together with the host ports that are exposed to a
-//! member, it forms the member's [`MemberEgressRules`], and a [`EgressRules`] contains that for all members.
+//! member, it forms the member's [`MemberEgressRules`], and [`EgressRules`] contains the rules of all members.
 //!
-//! A policy can list host names, but a connection carries only an address. The holder therefore remembers which names
-//! it has resolved to that address for the member (`holder/net/resolved_names.rs`), and passes them in. `special` lists
-//! the addresses that no policy can allow.
+//! A policy can list host names, but a connection carries only an address. The holder (the process that runs a
+//! cluster's VMs) therefore remembers which names it has resolved to that address for the member
+//! (`holder/net/resolved_names.rs`), and passes them in. `special` lists the addresses that no policy can allow.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -168,6 +169,7 @@ impl CheckedEgress {
     pub(crate) fn allows_host_port(&self, port: u16) -> bool {
         let reach =
             MemberEgressRules { egress: self.clone(), host_ports: vec![port], lent_ports: None };
+        // A policy lists the host by name, so check as if the guest had resolved that name.
         let names = BTreeSet::from([address::HOST_NAME.to_owned()]);
         reach.allow((address::GATEWAY, port).into(), &names)
     }

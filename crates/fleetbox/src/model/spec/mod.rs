@@ -3,7 +3,7 @@
 //!
 //! [`VmSpec::check`] rejects invalid settings before any work begins. It validates the simple values itself, and
 //! delegates disks, NICs, fixtures and the other parts to their own modules. Nothing here does I/O, so the checks that
-//! depend on the host happen later, in the engine.
+//! depend on the host happen later, in the engine, which manages that host's VMs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -191,7 +191,7 @@ pub(crate) struct VmSpec {
     pub disk_gib: u32,
     pub nested_virt: bool,
     pub durable: bool,
-    /// The fixtures, in the order of their drives.
+    /// The *fixtures*, read-only copies of host directories, in the order of their drives.
     pub fixtures: Vec<FixtureSpec>,
     /// The host loopback ports that are exposed to the guest, sorted and without duplicates.
     pub host_ports: Vec<u16>,
@@ -332,14 +332,15 @@ impl VmSpec {
         self.fixtures.iter().find(|fixture| fixture.guest == MODULES).map(|fixture| &fixture.host)
     }
 
-    /// Yields the indices of the fixtures that the guest mounts, which excludes placeholder drives.
+    /// Yields the indices of the fixtures that the guest mounts, which excludes the empty drives that only reserve a
+    /// place for a later fixture.
     pub(crate) fn mounted_fixtures(&self) -> impl Iterator<Item = usize> {
         let fixtures = self.fixtures.iter().enumerate();
         fixtures.filter(|(_, fixture)| !fixture.is_blank()).map(|(index, _)| index)
     }
 
-    /// Returns only the settings that shape the VM itself, which a fork must share with its snapshot. The settings for
-    /// the surrounding network and for the choice of backend are cleared.
+    /// Returns only the settings that shape the VM itself, which a VM restored from a snapshot must share with the
+    /// saved one. The settings for the surrounding network and for the choice of backend are cleared.
     pub(crate) fn machine(&self) -> Self {
         Self {
             host_ports: Vec::new(),
@@ -407,7 +408,8 @@ impl VmSpec {
     }
 }
 
-/// Whether `url` is an HTTP or HTTPS URL of printable ASCII, without quotes, backslashes, `$` or `#`.
+/// Whether `url` is an HTTP or HTTPS URL of printable ASCII, without quotes, backslashes, `$` or `#`. It is written
+/// unquoted into the guest's `/etc/environment`.
 fn is_valid_proxy_url(url: &str) -> bool {
     let is_http = url.starts_with("http://") || url.starts_with("https://");
     is_http && url.bytes().all(|b| b.is_ascii_graphic() && !b"\"'\\`$#".contains(&b))

@@ -117,7 +117,7 @@ fn detect_type(text: &str) -> Option<(&'static str, &'static str)> {
 
 /// Parses all documents of one VM, which share its limits.
 pub(super) struct PartReader {
-    /// The remaining room in the seed.
+    /// The remaining room in the *seed*, the drive from which cloud-init reads the user data.
     bytes_left: usize,
     /// The remaining budget for decompressed content. It also counts archives, so nested content counts at each level.
     unpacked_bytes_left: usize,

@@ -1,5 +1,5 @@
-//! Identifies the builds of the caller's kernel and modules, so that the health check can verify that the guest runs
-//! them.
+//! Identifies the builds of the caller's kernel and modules, so that the health check, which inspects a guest after a
+//! test, can verify that the guest runs them.
 //!
 //! A *build* is identified by its GNU build ID, a hash that the linker embeds. A test must never silently run stale
 //! code, so a source is refused if it contains two different builds of one module and it is unclear which should load.
@@ -39,6 +39,7 @@ pub(super) fn identify_modules(
     let mut merged: Vec<GivenModule> = Vec::new();
     for (index, set) in sets.iter().enumerate() {
         refuse_outdated_installation(set)?;
+        // The stamp changes whenever one of the set's files does, and so tells whether the cached result is current.
         let stamp = set.stamp()?;
         let mut in_set: Vec<GivenModule> =
             cached_value(paths, &set.source, "builds.json", &stamp, || identify_set(set, cancel))?;
@@ -160,8 +161,8 @@ fn identify_module(path: &Path) -> Option<ModuleBuild> {
     modules::identify_build(path_text, &code)
 }
 
-/// Returns the new build if the module's file was rebuilt since it was staged. A file that is gone does not count, nor
-/// does a module from a package.
+/// Returns the new build if the module's file was rebuilt since it was collected for the VM. A file that is gone does
+/// not count, nor does a module from a package.
 pub(super) fn find_rebuild(module: &GivenModule) -> Option<ModuleBuild> {
     let staged_stamp = module.stamp.as_ref()?;
     if HostFile::open(&module.path).ok()?.stamp == *staged_stamp {

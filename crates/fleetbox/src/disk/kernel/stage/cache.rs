@@ -1,4 +1,5 @@
-//! Caches the results of staging, such as unpacked packages and merged modules, in the state directory.
+//! Caches the results of *staging*, which prepares a caller's kernel and modules for a VM, in the state directory.
+//! Examples are unpacked packages and merged modules.
 //!
 //! Each result is a directory named `FAMILY-VERSION`. The *family* is a hash of the source paths. The *version* is a
 //! hash of their *stamp*, a text that changes whenever the sources do. A directory is never modified, so a changed

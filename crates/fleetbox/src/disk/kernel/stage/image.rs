@@ -4,8 +4,9 @@
 //!
 //! - If the caller supplies modules but no kernel, they *extend* the image's modules. modprobe then needs indexes that
 //!   cover both.
-//! - A full boot loads modules from the image long before cloud-init mounts the modules drive. A test could then pass
-//!   with the stock build and never run the caller's. So the initramfs mounts *overrides* over the stock files.
+//! - A full boot loads modules from the image long before cloud-init mounts the *modules drive*, which contains the
+//!   caller's modules. A test could then pass with the stock build and never run the caller's. So the initramfs mounts
+//!   *overrides* over the stock files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -45,8 +46,9 @@ struct ImageModules<'a> {
 }
 
 impl StagedKernel {
-    /// Completes the staging, on the host that has the image. `is_cold` means that the VM boots by itself, rather than
-    /// being forked from a golden snapshot that boots with the result.
+    /// Completes the *staging*, which prepares the caller's kernel and modules, on the host that has the image.
+    /// `is_cold` means that the VM boots by itself, rather than being restored from a *golden snapshot*, a shared
+    /// snapshot of a first boot. In that case it is the first boot that uses the result.
     pub(crate) fn fit_to_image(
         mut self,
         paths: &Paths,
@@ -58,11 +60,13 @@ impl StagedKernel {
         let Some(code) = &self.code else { return Ok(self) };
         let Some(source) = spec.modules() else { return Ok(self) };
 
-        // A lean boot mounts the modules drive before it loads anything from the image, so it needs no overrides. That
-        // does not hold for a golden snapshot, which boots without the drive. A caller's own initrd cannot apply any.
+        // A lean boot, which skips systemd and cloud-init, mounts the modules drive before it loads anything from the
+        // image, so it needs no overrides. That does not hold for a golden snapshot, which boots without the drive.
+        // Only a generated initramfs can mount overrides, so there are none if the caller supplies an initrd.
         let mounts_drive_first = spec.kernel.lean && is_cold;
         let has_initramfs = spec.kernel.initrd.is_none();
         let needs_overrides = has_initramfs && !mounts_drive_first;
+        // The caller's kernel brings its own modules, so the image's only matter if they must be hidden.
         if code.kernel.is_some() && !needs_overrides {
             return Ok(self);
         }

@@ -1,4 +1,5 @@
-//! Merges module sets into the single directory that a guest sees as `/lib/modules/RELEASE`.
+//! Merges *module sets*, the kernel modules from each package or directory that the caller names, into the single
+//! directory that a guest sees as `/lib/modules/RELEASE`.
 //!
 //! The first set is the kernel's own. A module in a later set replaces any earlier module with the same name, so that
 //! the guest can only load the caller's build. The result is cached, and consists of hard links where possible.

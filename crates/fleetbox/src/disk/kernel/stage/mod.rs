@@ -116,8 +116,8 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
     let kernel = builds::identify_kernel(paths, source, &file)?;
     let release = kernel.release.clone();
     let mut code = GivenCode { kernel: Some(kernel), ..GivenCode::default() };
-    // If a package or a tree comes with modules, the spec also names it as their source, unless the caller names
-    // another.
+    // For a package or a tree with modules, `spec.modules()` is that same path, unless the caller names another. So
+    // `None` means that there are no modules at all.
     let Some(modules_source) = spec.modules() else {
         return Ok(StagedKernel { file: Some(file), code: Some(code), ..StagedKernel::default() });
     };
@@ -145,7 +145,7 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
     let first_added = sets.len();
     sets.append(&mut added_sets);
 
-    // One module of each set serves as a sample of its release.
+    // Check that the modules were built for this kernel. One module of each set serves as a sample.
     for set in &sets {
         if let Some(module) = set.first_module() {
             given::check_module(&set.source, &module, &release)?;

@@ -138,7 +138,8 @@ impl WritableChain {
 
         let mut disk_offset = range.start;
         while disk_offset < range.end {
-            // Beyond the end of the base, whatever no overlay maps is zero already.
+            // Beyond the end of the base image, whatever no overlay maps is zero already. `usize::MAX` selects all
+            // overlays.
             let (is_mapped, run_bytes) =
                 self.chain.is_mapped_in_top(usize::MAX, disk_offset).map_err(io::Error::other)?;
             if !is_mapped && disk_offset >= self.chain.base_bytes {

@@ -1,5 +1,5 @@
-//! The write cache of a durable disk. It holds writes and discards until the guest flushes, so that a power cut can
-//! lose them.
+//! The write cache of a *durable disk*, which loses its unflushed writes in a simulated power cut. The cache holds
+//! writes and discards until the guest flushes.
 //!
 //! A real disk writes some of its cache out when the cache is full. This one never does, because that would hide a
 //! missing `fsync` after a large write. To bound its memory, it moves changes to a temporary file instead (see
@@ -140,7 +140,7 @@ impl BlockDevice for Cache {
     /// Caches `bytes` until the next flush.
     fn write(&mut self, mut offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.check_bounds(offset, bytes.len())?;
-        // If spilling fails, so does the write. Otherwise a guest could fill the holder's memory.
+        // If spilling fails, so does the write. Otherwise a guest could fill this process's memory.
         if self.memory_bytes() >= MEMORY_BYTES_MAX {
             self.spill_all()?;
         }
@@ -161,7 +161,7 @@ impl BlockDevice for Cache {
     fn write_through(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.write(offset, bytes)?;
         // The older layers may contain stale data or a discard for this range. A later flush writes those layers first,
-        // so if the holder died halfway through it, this durable write would be undone. Spilling merges the layers,
+        // so if this process died halfway through it, this durable write would be undone. Spilling merges the layers,
         // which leaves only the newest version of each block.
         if !self.spill.is_empty() || !self.discarded.is_empty() {
             self.spill_all()?;

@@ -1,9 +1,10 @@
 //! Makes a disk appear as it would be after a crash, without changing the disk.
 //!
-//! A crash test first makes a *recording*, a log of the guest's writes, discards and flushes. A *crash state* is a
-//! point in that log, together with a choice of the unflushed writes that were lost. To show one, this layer maps each
-//! surviving range of the disk to its data in the recording. No data is copied, so switching to another state is cheap.
-//! What the guest writes on top goes to a scratch file, and is forgotten at the next switch.
+//! A crash test first makes a *recording*, a log of the guest's writes, discards and flushes, and of the *marks* with
+//! which the workload notes its acknowledged writes. A *crash state* is a point in that log, together with a choice of
+//! the unflushed writes that were lost. To show one, this layer maps each surviving range of the disk to its data in
+//! the recording. No data is copied, so switching to another state is cheap. What the guest writes on top goes to a
+//! scratch file, and is forgotten at the next switch.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! Defines `BlockDevice`, the interface through which the NBD server reads and writes a disk, and implements it for
-//! plain files and for qcow2 overlays. Neither implementation has a cache of its own.
+//! Defines `BlockDevice`, the interface through which the network block device (NBD) server reads and writes a disk,
+//! and implements it for plain files and for qcow2 overlays. Neither implementation has a cache of its own.
 
 use std::fs::File;
 use std::io;

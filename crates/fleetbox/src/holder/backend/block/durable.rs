@@ -1,10 +1,12 @@
-//! Serves a *durable disk*, one that loses its unflushed writes in a power cut, to any VMM that speaks NBD.
+//! Serves a *durable disk*, one that loses its unflushed writes in a power cut, to any VMM that speaks the network
+//! block device protocol (NBD).
 //!
 //! A thread runs the NBD server, and handles each request that changes the disk in `DurableDisk::apply`. Meanwhile, the
-//! holder can call the other methods to:
+//! holder (the process that runs a cluster's VMs) can call the other methods to:
 //!
 //! - inject faults: delay flushes, stall at one flush, or fail a single write or flush;
-//! - make a *recording* for a crash test, which is a log of all changes and of the workload's marks;
+//! - make a *recording* for a crash test, which is a log of all changes and of the *marks* with which the workload
+//!   notes its acknowledged writes;
 //! - show a *crash state*, the content that a crash at some point of a recording could have left (see `crash_layer`).
 
 use std::fs::File;
@@ -124,6 +126,7 @@ impl DurableDisk {
         let client_end = protocol::serve(socket, &mut &*self, size_bytes);
         // After a protocol error, the cache is dropped unwritten.
         let mut cache = unpoisoned(&self.content).take().ok_or_else(stopped_error)?.cache;
+        // A VMM that exits normally announces its disconnect. A connection that just breaks is a power cut.
         match client_end? {
             ClientEnd::Disconnected => cache.flush(),
             ClientEnd::Lost => {
@@ -284,7 +287,8 @@ impl DurableDisk {
     /// Handles a write, discard or flush from the VMM.
     fn apply(&self, event: &DiskEvent, data: &[u8]) -> io::Result<()> {
         unpoisoned(&self.faults).flushes.count_write(data.len());
-        // A write with the FUA flag counts as a flush here. The content is not locked during this wait.
+        // A write with the FUA (force unit access) flag must be durable at once, so it is delayed or stalled like a
+        // flush. The content is not locked during this wait, so that other threads can still use it.
         if event.is_barrier() {
             self.admit_flush()?;
         }

@@ -1,8 +1,9 @@
-//! Measures a durable disk's flushes, and recognizes the one at which a power cut is aimed.
+//! Measures the flushes of a *durable disk*, which loses its unflushed writes in a simulated power cut, and recognizes
+//! the flush at which a power cut is aimed.
 //!
 //! A fault test can cut the power just before a certain flush completes. For that it sets a *trap*, which counts
-//! flushes. At the chosen flush, the trap notifies the holder, and the disk stalls until the power is cut or the trap
-//! is removed. The *size* of a flush is the amount of data that was written since the previous one.
+//! flushes. At the chosen flush, the trap notifies the task that set it, and the disk stalls until the power is cut or
+//! the trap is removed. The *size* of a flush is the amount of data that was written since the previous one.
 
 use std::sync::Arc;
 

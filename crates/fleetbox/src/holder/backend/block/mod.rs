@@ -1,5 +1,6 @@
-//! Serves a VM's disks from the holder over the network block device protocol (NBD), for the cases in which the VMM
-//! cannot open the disk's qcow2 files itself. The content of a disk is never interpreted.
+//! Serves a VM's disks from the holder (the process that runs a cluster's VMs) over the network block device protocol
+//! (NBD), for the cases in which the VMM cannot open the disk's qcow2 files itself. The content of a disk is never
+//! interpreted.
 //!
 //! `protocol` reads the VMM's requests and passes them to a `BlockDevice` (see `device`), which is one of two kinds:
 //!
@@ -79,7 +80,7 @@ async fn open(plan: &BootPlan, extra: Option<&DiskPlan>) -> io::Result<WritableC
         None => DiskChain::open_without_base(overlays),
     };
 
-    // Nobody reads an ephemeral disk after a crash of the host, so it is never synced.
+    // An ephemeral disk is deleted with its VM. Nobody reads it after a crash of the host, so it is never synced.
     let syncs = !plan.ephemeral;
     WritableChain::new(chain.map_err(io::Error::other)?, file, syncs)
 }

@@ -1,5 +1,6 @@
-//! Stores the unflushed writes and discards of a durable disk that do not fit into the `cache`'s memory. The cache
-//! decides when they reach the disk. They wait in an unnamed temporary file, which disappears however the holder ends.
+//! Stores the unflushed writes and discards of a *durable disk* (one that loses them in a simulated power cut) that do
+//! not fit into the `cache`'s memory. The cache decides when they reach the disk. They wait in an unnamed temporary
+//! file, which disappears however this process ends.
 //!
 //! An index of blocks in memory would grow with what the guest writes. So the disk is divided into *regions* of 64 MiB,
 //! and memory only holds one entry for each region that has changed. Such a region gets a *slot* in the sparse file:
@@ -16,7 +17,7 @@ use std::os::unix::fs::FileExt;
 
 use super::device::BlockDevice;
 
-/// The unit in which a torn power cut keeps or loses data.
+/// The unit in which data is kept or lost in a *torn* power cut, where only some unflushed writes reach the disk.
 pub(super) const BLOCK_BYTES: usize = 4096;
 const REGION_BLOCKS: usize = 16 * 1024;
 const REGION_BYTES: u64 = (REGION_BLOCKS * BLOCK_BYTES) as u64;

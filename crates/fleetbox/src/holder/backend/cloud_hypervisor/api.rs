@@ -12,6 +12,7 @@ use crate::base::http::Request;
 use crate::holder::backend::vmm;
 use crate::holder::net::Network;
 
+/// The VMM is not trusted, so it must not be able to fill this process's memory with a reply.
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// The client for one VMM. It connects through `network`, because the API socket is an abstract one whose name only
@@ -33,7 +34,7 @@ impl Api {
         Self { reply_timeout, ..self.clone() }
     }
 
-    /// Requests an action, with the usual timeout.
+    /// Requests an action, with the timeout that was given to `new`.
     pub(super) async fn put(&self, action: &str, body: Option<Value>) -> io::Result<()> {
         self.put_with_timeout(self.reply_timeout, action, body).await
     }
@@ -63,8 +64,8 @@ impl Api {
     }
 }
 
-/// Converts an error response. Its body is a JSON list of messages, from the outermost error to the root cause. They
-/// are escaped, because the VMM is not trusted.
+/// Converts an error response. Its body is a JSON list of messages, from the outermost error to the root cause. The VMM
+/// is not trusted, so their control characters are escaped before they can reach a terminal.
 fn parse_error(status: u16, body: &[u8]) -> io::Error {
     let chain: Vec<String> = serde_json::from_slice(body).unwrap_or_default();
     if chain.is_empty() {

@@ -26,7 +26,8 @@ pub(super) fn nic_fds() -> impl Iterator<Item = RawFd> {
     std::iter::once(TAP_FD).chain(EVENTS_FD + 1..)
 }
 
-/// The MAC addresses of the NICs, in order: the main NIC, the extra NICs, and the control NIC.
+/// The MAC addresses of the NICs, in order: the main NIC, the extra NICs, and the control NIC, a hidden one for
+/// fleetbox's agent in the guest.
 pub(super) fn macs(plan: &BootPlan) -> impl Iterator<Item = &str> {
     let extra = plan.nics.iter().map(|nic| nic.mac.as_str());
     let control = plan.control_nic.then_some(agent::MAC);
@@ -38,7 +39,7 @@ pub(super) fn nic_id(number: usize) -> String {
     format!("net{number}")
 }
 
-/// The device ID of a fixture's drive.
+/// The device ID of the drive for a *fixture*, a read-only copy of a host directory.
 pub(super) fn fixture_id(number: usize) -> String {
     format!("fixture{number}")
 }
@@ -141,7 +142,7 @@ pub(super) fn url(dir: &Path) -> String {
     format!("file://{}", dir.display())
 }
 
-/// The arguments that connect the VMM to the holder.
+/// The arguments that connect the VMM to this process.
 fn control_arguments() -> Vec<String> {
     let mut args = Vec::new();
     add(&mut args, "--api-socket", format!("fd={API_FD}"));

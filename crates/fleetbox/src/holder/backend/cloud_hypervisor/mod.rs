@@ -54,7 +54,7 @@ pub(crate) struct CloudHypervisor {
     plan: BootPlan,
 }
 
-/// The text whose hash a snapshot stores.
+/// Describes the VM's hardware. A snapshot stores the hash of this text, to tell which VMs it fits.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     args::description(plan)
 }

@@ -1,5 +1,5 @@
-//! Saves a running cloud-hypervisor VM to a snapshot's files, and prepares the files from which a fork is restored.
-//! `saved` deals with their content.
+//! Saves a running cloud-hypervisor VM to a snapshot's files, and prepares the files from which a *fork*, a new VM that
+//! continues from the snapshot, is restored. `saved` deals with their content.
 //!
 //! cloud-hypervisor cannot migrate to a file, so the VM is paused for as long as it takes to write its memory. The
 //! disk's file is simply copied during that pause. It is complete, because the guest was told beforehand to flush each
@@ -117,7 +117,7 @@ fn move_into_snapshot(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
 
     let memory_path = scratch.join(saved::MEMORY);
     let memory = nofollow::open_untrusted_file(&memory_path, OFlags::RDWR)?;
-    // The VMM of a fork writes all of its memory, including the zeros.
+    // If the saved VM was itself a fork, its VMM has written all of its memory, including the zeros.
     sparse::punch_holes(&memory)?;
     memory.sync_all()?;
     vmm::sync_file(&plan.device)?;

@@ -1,5 +1,5 @@
-//! Edits the two JSON files that cloud-hypervisor writes for a saved VM, its configuration and its state, so that forks
-//! can be restored from them. Nothing here does I/O.
+//! Edits the two JSON files that cloud-hypervisor writes for a saved VM, its configuration and its state, so that
+//! *forks*, new VMs that continue from the saved one, can be restored from them. Nothing here does I/O.
 //!
 //! `pack` combines both into a snapshot's device file. `unpack` splits that file again, and substitutes the fork's own
 //! disks and addresses.
@@ -97,7 +97,7 @@ pub(super) fn unpack(packed: &[u8], plan: &BootPlan, landlock: bool) -> io::Resu
 /// Makes the guest's monotonic clock continue from its saved value, as it does on other VMMs.
 ///
 /// cloud-hypervisor would advance it by the snapshot's age (its `restore_clock`). Every timeout in the guest would then
-/// expire at once, including the snapshot helper's.
+/// expire at once, including that of the helper program that waits there to give the fork its new identity.
 fn hide_snapshot_age(state: &mut Value) -> Option<()> {
     /// On x86, the clock is saved as the bytes of `struct kvm_clock_data`. This is the byte that contains the flags.
     const FLAGS_POINTER: &str = "/Kvm/8";

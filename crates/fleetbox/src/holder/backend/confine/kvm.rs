@@ -1,4 +1,4 @@
-//! Decides how a VMM gets access to `/dev/kvm` when the holder is root and the VMM runs as an unprivileged user.
+//! Decides how a VMM gets access to `/dev/kvm` when fleetbox runs as root and the VMM runs as an unprivileged user.
 //!
 //! That user usually may not open the host's device, and fleetbox never changes the device's owner or mode.
 
@@ -28,11 +28,13 @@ pub(super) enum KvmAccess {
 impl KvmAccess {
     /// Returns the first way that works on this host.
     pub(super) fn detect() -> Self {
+        // Without a device, there is nothing to arrange.
         let Ok(device) = Path::new(PATH).metadata() else { return Self::Open };
         if device.mode() & OTHERS_READ_WRITE == OTHERS_READ_WRITE {
             return Self::Open;
         }
 
+        // Even root may be forbidden to create device nodes, so find out by trying.
         let trial_node = DeviceNode { at: c"/kvm".into(), number: device.rdev(), uid: 0 };
         if confine::can_make_device(trial_node) {
             Self::OwnNode(device.rdev())

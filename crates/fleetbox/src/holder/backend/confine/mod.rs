@@ -3,13 +3,15 @@
 //! A guest that breaks out of its VM controls the VMM, so the VMM gets a private root directory that contains only what
 //! it needs. Where mounts are forbidden, Landlock restricts it to the same files instead. `for_vmm` takes these steps:
 //!
-//! 1. Choose the user. If the holder is root, the VMM runs as someone else, and `kvm` finds a way to `/dev/kvm` for it.
+//! 1. Choose the user. If the holder (the process that runs a cluster's VMs) is root, the VMM runs as someone else, and
+//!    `kvm` finds a way to `/dev/kvm` for it.
 //! 2. List the VM's files, open them, and give that user access to them.
 //! 3. Add the system's directories, and the VMM's own `installation`.
 //! 4. Turn the list into mounts or Landlock rules.
 //!
-//! `server` does the same for device servers. Nothing here starts a process: `sys::linux::confine` applies the result
-//! between `fork` and `exec`. `SECURITY.md` has a table of a VMM's rights, which a test compares with running VMMs.
+//! `server` does the same for device servers, such as swtpm and virtiofsd. Nothing here starts a process:
+//! `sys::linux::confine` applies the result between `fork` and `exec`. `SECURITY.md` has a table of a VMM's rights,
+//! which a test compares with running VMMs.
 
 mod installation;
 mod kvm;
@@ -117,7 +119,8 @@ pub(super) fn for_vmm(
         KvmAccess::AsRoot => None,
     };
 
-    // Extra arguments come from a record that the user who invoked sudo can edit, so root must not run them.
+    // Extra arguments come from the VM's stored record, which the user who invoked sudo can edit, so root must not run
+    // them.
     let has_extra_arguments =
         !plan.hardware.qemu_args.is_empty() || !plan.hardware.cloud_hypervisor_args.is_empty();
     if has_extra_arguments && user.is_none() && user::invoking_uid().is_some() {
@@ -135,8 +138,8 @@ pub(super) fn for_vmm(
 
     if plan.backend == Backend::Qemu && memory_file.is_some() {
         // For each page that a guest gives to its balloon, QEMU punches a hole into the memory file, even if it maps
-        // the file privately (`ram_block_discard_range`). That would zero the page in the snapshot and in all its
-        // forks, so the seccomp filter refuses it.
+        // the file privately (`ram_block_discard_range`). That would zero the page in the snapshot and in all VMs
+        // restored from it, so the seccomp filter refuses it.
         confinement.filter = confinement.filter.deny_page_holes();
     }
     if let Files::Root { steps, .. } = &mut confinement.files {
@@ -229,7 +232,8 @@ fn vm_files(plan: &BootPlan, memory_file: Option<&Path>) -> Vec<(PathBuf, PathUs
     let share = |path: &Path| (path.to_owned(), PathUse::Share);
 
     let mut files = vec![write(&plan.console), read(&plan.seed)];
-    // The holder serves a durable disk over NBD, so the VMM never opens its file.
+    // A durable disk loses unflushed writes in a power cut. The holder serves it over NBD, so the VMM never opens its
+    // file.
     if !plan.durable {
         files.push(write(&plan.disk));
     }
@@ -366,7 +370,7 @@ fn root_steps(visible: &[VisiblePath]) -> io::Result<Vec<RootStep>> {
         let source =
             CString::new([OLD_ROOT.as_bytes(), real_path.as_os_str().as_bytes()].concat())?;
         let id = FileId { device: metadata.dev(), inode: metadata.ino() };
-        // A device can be written even on a read-only mount, which only protects its mode and owner.
+        // A device can be written even on a read-only mount. Mounting it read-only just protects its mode and owner.
         let writable = *access != PathUse::Read && !metadata.file_type().is_char_device();
         steps.push(RootStep::Bind { source, target, id, writable });
     }
@@ -388,6 +392,7 @@ fn vmm_user(plan: &BootPlan) -> Option<ChildUser> {
     if let Some((uid, gid)) = user::invoking_ids() {
         return Some(ChildUser { uid, gid, groups });
     }
+    // A user namespace, such as a container's, may not map the range for VMMs. They then all share `nobody`.
     if !confine::is_mapped(FIRST_UID + UID_COUNT - 1) {
         return Some(ChildUser { uid: NOBODY, gid: NOBODY, groups });
     }

@@ -1,4 +1,5 @@
-//! Describes the sandbox of a device server: swtpm for a TPM, or virtiofsd for a live mount.
+//! Describes the sandbox of a device server: swtpm for a TPM, or virtiofsd for a *live mount*, a host directory that is
+//! shared with the running guest.
 //!
 //! It is the same sandbox as a VMM's, except that it exposes one directory in place of the VM's files. Nothing here
 //! starts the server.
@@ -43,10 +44,11 @@ fn for_tpm(plan: &BootPlan, program: &Path, state: &Path) -> io::Result<Confinem
     build_confinement(plan, &visible, user, state)
 }
 
-/// virtiofsd runs as the caller, so that the files that the guest creates belong to the caller.
+/// virtiofsd runs as the *caller*, the user who started fleetbox, so that this user owns the files that the guest
+/// creates.
 fn for_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<Confinement> {
     let (uid, gid) = caller_ids();
-    // An unprivileged holder already is the caller.
+    // Without privileges, this process already runs as the caller.
     let user = user::is_privileged().then(|| ChildUser { uid, gid, groups: Vec::new() });
 
     let access = if mount.read_only { PathUse::Read } else { PathUse::Write };

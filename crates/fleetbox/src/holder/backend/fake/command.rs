@@ -1,5 +1,6 @@
-//! Connects one command of the fake guest to its SSH channel, as sshd would: it relays the standard streams and
-//! signals, and reports the exit status. `guest` has already spawned the command on the host.
+//! Connects one command of the fake guest, an SSH server that stands in for a VM in fleetbox's own tests, to its SSH
+//! channel, as sshd would: it relays the standard streams and signals, and reports the exit status. `guest` has already
+//! spawned the command on the host.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
@@ -97,10 +98,12 @@ pub(super) async fn run(
                     let is_all_sent = stdout_probe.is_empty() && stderr_probe.is_empty();
                     if is_all_sent && let Some(status) = exit_status {
                         is_exit_reported = true;
+                        // Whatever keeps the pipes open is a background process, which sshd would leave running.
                         group.pid = None;
                         report_exit(status, id, &write, &handle).await;
                     }
                 }
+                // Pausing the fake VM must freeze its commands too.
                 Ok(()) = paused.changed() => {
                     let is_paused = *paused.borrow_and_update();
                     group.signal(if is_paused { Signal::STOP } else { Signal::CONT });

@@ -1,4 +1,4 @@
-//! Lets a test make one step of the fake backend fail.
+//! Lets one of fleetbox's own tests make a step fail in the fake backend, which imitates a VM without running one.
 //!
 //! The test creates a file in the state directory: `fake-save`, `fake-restore`, `fake-impair` or `fake-stop`. If it
 //! contains `killed`, the step fails as if the VMM had been killed from outside. Otherwise, it fails as if the VMM had
@@ -22,6 +22,7 @@ pub(super) async fn inject(state_dir: &Path, vm: &Name, step: &str) -> Result<()
 
     // No process really dies. A made-up exit status goes through the code that classifies a real VMM's exit.
     let signal = if text == "killed" { libc::SIGKILL } else { libc::SIGABRT };
+    // The flags say that the guest did not shut down, and that memory did not run out.
     let reason = exit::describe(Ok(ExitStatus::from_raw(signal)), false, false);
     let (_sender, ended) = watch::channel(Some(reason));
     if let Some(error) = exit::killed(vm, ended).await {

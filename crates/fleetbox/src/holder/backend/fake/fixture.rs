@@ -1,4 +1,5 @@
-//! Imitates mounted fixtures for the fake guest, whose commands run on the host and cannot mount anything.
+//! Imitates mounted *fixtures*, read-only copies of host directories, for the fake guest that stands in for a VM in
+//! fleetbox's own tests. Its commands run on the host and cannot mount anything.
 //!
 //! Each fixture's ext4 image is unpacked into a host directory. Before a command runs, the fixture's guest path in its
 //! text is replaced with that directory. Unlike in a real fixture, directories stay writable, so that the VM can be

@@ -273,8 +273,8 @@ fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     crate::sys::session::lead_new_session(&mut command);
-    // A holder is PID 1 of its own PID namespace, so its commands can get a `/proc` without the host's processes. That
-    // is not possible if a test runs this server in its own process.
+    // A holder (the process that runs a cluster's VMs) is PID 1 of its own PID namespace, so its commands can get a
+    // `/proc` without the host's processes. That is not possible if a test runs this server in its own process.
     if std::process::id() == 1 {
         crate::sys::system::process::mount_private_proc(&mut command);
     }

@@ -1,5 +1,6 @@
-//! Saves and restores the fake guest's "disk", which is its home directory. A tar archive of the whole directory takes
-//! the place of a qcow2 layer, so that snapshots and derived images keep the guest's files.
+//! Saves and restores the "disk" of the fake guest, which stands in for a VM in fleetbox's own tests. That disk is its
+//! home directory on the host. A tar archive of the whole directory takes the place of a qcow2 layer, so that snapshots
+//! and derived images keep the guest's files.
 
 use std::fs::File;
 use std::io;

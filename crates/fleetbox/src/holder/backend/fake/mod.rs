@@ -1,5 +1,6 @@
-//! The fake backend, which tests how callers, the engine and the holder work together without running a VM. A test that
-//! passes here proves nothing about real VMs.
+//! The fake backend, which tests how fleetbox's processes work together without running a VM: the caller, the engine
+//! that manages a host's VMs, and the holder that runs one cluster of them. A test that passes here proves nothing
+//! about real VMs.
 //!
 //! An idle shell stands in for the VMM, so that there is a process to kill. The "guest" is a set of servers in the
 //! holder, and a private *home* directory on the host stands in for its disk.
@@ -186,6 +187,7 @@ async fn reap(mut child: Child, mut end_requests: mpsc::Receiver<&'static str>) 
             status = child.wait() => {
                 return match requested_reason {
                     Some(reason) => reason.to_owned(),
+                    // The flags say that the guest did not shut down, and that memory did not run out.
                     None => exit::describe(status, false, false),
                 };
             }

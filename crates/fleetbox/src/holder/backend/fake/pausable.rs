@@ -1,7 +1,7 @@
 //! Wraps a stream so that it neither reads nor writes while the fake VM is paused.
 //!
-//! The fake guest's servers run in the holder, which is never paused. Blocking their connections makes the guest look
-//! frozen to its clients.
+//! The fake VM stands in for a real one in fleetbox's own tests. Its servers run in this process, which is never
+//! paused. Blocking their connections makes the guest look frozen to its clients.
 
 use std::future::Future;
 use std::io;

@@ -20,7 +20,7 @@ use crate::model::plan::BootPlan;
 /// How long a write to the console may block if the guest does not read its input.
 const CONSOLE_INPUT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The holder's side of the console input and the gdb stub.
+/// This process's side of the console input and the gdb stub.
 pub(super) struct DebugAccess {
     console: tokio::sync::Mutex<UnixStream>,
     /// The address of the gdb stub, if the plan enables it.
@@ -38,7 +38,7 @@ impl DebugAccess {
             fds.push(vmm::console_as_stdout(plan)?);
         }
 
-        // The sandbox has no network, so the holder creates the listener on QEMU's behalf.
+        // QEMU's sandbox has no network, so this process creates the listener on QEMU's behalf.
         let mut gdb = None;
         if plan.hardware.gdb {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;

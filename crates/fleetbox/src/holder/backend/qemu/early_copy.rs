@@ -1,11 +1,11 @@
 //! Copies most of a guest's memory while the guest is still being *prepared* for its snapshot, which means that the
-//! snapshot helper is starting in it. Under emulation that takes longer than the copy, so overlapping the two saves
-//! time.
+//! snapshot helper, the program that gives a restored guest its new identity, is starting in it. Under emulation that
+//! takes longer than the copy, so overlapping the two saves time.
 //!
 //! The snapshot must show the guest after its preparation. But QEMU finishes a migration as soon as little memory is
 //! left, and has no way to keep one open. So the bandwidth is cut to almost nothing shortly before the end, and
-//! restored when the guest is ready. If the migration finishes first anyway, it has saved a guest that could not be
-//! forked, and the caller discards it.
+//! restored when the guest is ready. If the migration finishes first anyway, it has saved a guest without a working
+//! helper, and the caller discards it.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -36,6 +36,7 @@ pub(super) async fn begin<'a>(
     loop {
         match tokio::time::timeout(PROGRESS_POLL, barrier.prepared()).await {
             Ok(true) => break,
+            // The guests are not prepared yet, so go on and check the migration.
             Err(_) if began.elapsed() < PREPARATION_MAX => {}
             // The caller has given up, or the preparation is taking too long.
             _ => return discard(migration).await,

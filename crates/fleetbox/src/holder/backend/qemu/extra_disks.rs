@@ -1,4 +1,4 @@
-//! Attaches, detaches and impairs the extra disks of a running QEMU VM.
+//! Attaches and detaches the extra disks of a running QEMU VM, and *impairs* them, which makes them slow or failing.
 //!
 //! A disk consists of *block nodes*, which read and write its files, and a controller in each of its hot-plug *slots*.
 //! A multipath disk occupies several slots. `args::slots` describes both parts. The disk's files are never created or
@@ -46,8 +46,9 @@ impl ExtraDisks {
         impairments: &BTreeMap<u8, DiskImpairment>,
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
-            // The server of a durable disk delays flushes and fails single requests itself. It serves all of the disk's
-            // slots, so the longest delay applies.
+            // A durable disk, which loses unflushed writes in a power cut, has an NBD server in this process. That
+            // server delays flushes and fails single requests itself. It serves all of the disk's slots, so the longest
+            // delay applies.
             let durable = unpoisoned(&vm.durable).get(placed.name.as_str()).cloned();
             if let Some(server) = &durable {
                 let delays =
@@ -112,7 +113,7 @@ impl ExtraDisks {
 
         let mut files = Vec::new();
         if placed.disk.durable {
-            // The holder opens the files itself, and QEMU only gets an NBD connection.
+            // This process opens the files itself, and QEMU only gets an NBD connection.
             let (durable, socket) = DurableDisk::serve(&vm.plan, Some(disk)).await?;
             unpoisoned(&vm.durable).insert(placed.name.to_string(), durable);
             vm.qmp.pass("getfd", &json!({ "fdname": nbd_fd_name }), socket.as_fd()).await?;

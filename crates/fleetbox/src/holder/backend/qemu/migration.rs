@@ -69,7 +69,8 @@ pub(super) struct MigrationEnds<'a> {
     pub accel: Accel,
     /// A QEMU that is waiting for an incoming migration.
     pub receiver: &'a Qmp,
-    /// The receiver's memory file, if the [`relay`] should write it.
+    /// The receiver's memory file, if the [`relay`] should write it. The relay takes the guest's pages out of the
+    /// stream and writes them to that file, which is faster than letting the receiver do so.
     pub memory: Option<&'a Arc<File>>,
 }
 
@@ -89,7 +90,7 @@ impl<'a> Migration<'a> {
         let MigrationEnds { source, accel, receiver, memory } = ends;
         let receiver_events = enable_events(receiver).await?;
 
-        // The source will write to this socket. The holder's own copy of it is closed when this function returns, so
+        // The source will write to this socket. This process's own copy of it is closed when this function returns, so
         // that each side notices if the other exits.
         let mut stream = socket(receiver, "migrate-incoming").await?;
         let mut relay_result: BoxFuture<'_, _> = Box::pin(async { Ok(()) });
@@ -103,7 +104,7 @@ impl<'a> Migration<'a> {
         }
 
         let source_events = enable_events(source).await?;
-        // If the source is a fork, this capability is still set from its own restore.
+        // If the source was itself restored from a snapshot, this capability is still set from that restore.
         set_capability(source, IGNORE_SHARED_MEMORY, false).await?;
         let mut migration = Self { source, source_events, receiver, receiver_events, relay_result };
         migration.set_pace(pace).await?;
@@ -226,7 +227,7 @@ pub(super) async fn restore(qmp: &Qmp, state_file: &Path) -> io::Result<()> {
     with_timeout(DEVICE_STATE_TIMEOUT, wait_for_completion(qmp, &mut events, &mut None)).await
 }
 
-/// Runs [`transfer`] on a new socket pair, and returns the holder's end.
+/// Runs [`transfer`] on a new socket pair, and returns this process's end.
 ///
 /// Even a migration to or from a file goes through a socket. QEMU 11 refuses a file's descriptor, and QEMU 7.2 has no
 /// other way to use a file.

@@ -63,11 +63,12 @@ pub(crate) struct QemuVm {
     nic_slots: tokio::sync::Mutex<NicSlots>,
     extra_disks: tokio::sync::Mutex<ExtraDisks>,
     debug_access: DebugAccess,
-    /// The disks that the holder serves over NBD, by name.
+    /// The *durable* disks, by name. They lose unflushed writes in a power cut, for which this process serves them to
+    /// QEMU over NBD.
     durable: std::sync::Mutex<BTreeMap<String, Arc<DurableDisk>>>,
 }
 
-/// The text whose hash a snapshot stores.
+/// Describes the VM's hardware. A snapshot stores the hash of this text, to tell which VMs it fits.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     args::description(plan)
 }
@@ -107,7 +108,8 @@ async fn start(plan: &BootPlan, memory: MemoryBacking<'_>, ports: Vec<OwnedFd>) 
     let nic_fd_numbers = std::iter::once(args::TAP_FD).chain(args::NICS_FD..);
     fds.extend(ports.into_iter().zip(nic_fd_numbers));
 
-    // The server of a durable disk waits for its own lock on the file.
+    // An earlier VMM may still have the disk locked. A durable disk needs no wait here, because its server waits for
+    // the lock itself.
     if !plan.durable {
         let unlocked = vmm::wait_for_disk_unlock(&plan.disk).await;
         unlocked.map_err(|e| vmm::start_error(plan, "prepare the disk of", e))?;

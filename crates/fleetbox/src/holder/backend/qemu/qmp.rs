@@ -23,7 +23,7 @@ use crate::sys;
 
 /// How long QEMU may take to reply to a command. Its main loop replies at once unless it hangs.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling the holder's memory.
+/// Far above any real message. The limit keeps QEMU, or an attacker in it, from filling this process's memory.
 const LINE_BYTES_MAX: u64 = 256 << 10;
 
 /// The capacity of the event channel. Far fewer events arrive between two reads by a subscriber.

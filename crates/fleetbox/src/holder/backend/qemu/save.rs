@@ -1,5 +1,5 @@
-//! Saves a running QEMU VM to a snapshot: its memory to a file that forks can map, the state of its devices, and copies
-//! of its disks. The VM keeps running afterwards.
+//! Saves a running QEMU VM to a snapshot: its memory to a file that *forks* (VMs restored from the snapshot) can map,
+//! the state of its devices, and copies of its disks. The VM keeps running afterwards.
 //!
 //! The VM's memory is not in a file or, if the VM is a fork, is in a file that must not change. So the VM, the
 //! *source*, is live-migrated to a second QEMU, the *receiver*, whose memory is the new file. The receiver never runs
@@ -45,6 +45,7 @@ struct SaveAttempt<'a> {
     plan: &'a SavePlan,
     /// Whether the VM was already paused, and must stay so.
     was_paused: bool,
+    /// Keeps all VMs of one snapshot paused until each of them has paused, so that they are saved at the same instant.
     barrier: &'a SaveBarrier,
     extra_disks: Vec<ExtraDiskSave>,
     receiver: QemuVm,
@@ -84,11 +85,13 @@ pub(super) async fn save_early(
     ports: Vec<OwnedFd>,
     barrier: &SaveBarrier,
 ) -> Result<Option<SaveOutcome>> {
-    // Only an emulated guest takes seconds to prepare, so the others would gain nothing.
+    // This copy overlaps the guest's *preparation*, the start of the helper program that later gives a fork its
+    // identity. Only an emulated guest takes seconds for that, so the others would gain nothing.
     if vm.plan.accel != Accel::Tcg {
         return Ok(None);
     }
 
+    // Only a running VM is saved early, so `was_paused` is false.
     let attempt = SaveAttempt::new(vm, plan, false, ports, barrier).await?;
     let copy = attempt.supervise(async {
         match early_copy::begin(attempt.ends(), barrier).await? {
@@ -127,7 +130,8 @@ impl<'a> SaveAttempt<'a> {
     }
 
     fn ends(&self) -> MigrationEnds<'_> {
-        // The relay assumes pages of 4 KiB, but on Arm their size in the stream depends on the VM.
+        // The relay, which writes the pages straight to the memory file, assumes pages of 4 KiB, but on Arm their size
+        // in the stream depends on the VM.
         let has_known_page_size = self.vm.plan.arch == Arch::X86_64;
         // The relay skips zero pages, so the receiver must not have written to the file when it started.
         let is_file_blank = matches!(holes::next_data_range(&self.memory, 0), Ok(None));
@@ -305,7 +309,8 @@ async fn complete_save(
         Err(e) => return Err(e),
     };
 
-    // The holder serves the durable disks, so it copies those itself. QEMU copies the others, one at a time.
+    // This process serves the durable disks (those that lose unflushed writes in a power cut), so it copies them
+    // itself. QEMU copies the others, one at a time.
     let mut durable = vm.durable_disks();
     for ExtraDiskSave { disk, files } in extra_disks {
         if let Some(served) = durable.remove(files.name.as_str()) {

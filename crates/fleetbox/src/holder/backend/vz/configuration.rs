@@ -14,10 +14,11 @@ use crate::model::vz::{VzConfiguration, VzDrive, VzLoader, VzNic};
 
 /// The descriptor number under which the VMM inherits the console's pipe.
 pub(super) const CONSOLE_FD: RawFd = 10;
-/// The descriptor number of the main NIC's port. The extra NICs follow, and then the control NIC.
+/// The descriptor number of the main NIC's port. The extra NICs follow, and then the control NIC, a hidden one for
+/// fleetbox's agent in the guest.
 pub(super) const NICS_FD: RawFd = 11;
 
-/// Describes the plan's VM. `socket` is where the holder serves its root disk over NBD.
+/// Describes the plan's VM. `socket` is where fleetbox serves its root disk over NBD.
 pub(super) fn from_plan(plan: &BootPlan, socket: &Path) -> VzConfiguration {
     let loader = match plan.boot.clone() {
         Boot::Kernel { kernel, initrd, cmdline } => VzLoader::Linux { kernel, initrd, cmdline },

@@ -1,5 +1,5 @@
-//! The holder's end of the connection to a `vz` VMM. It sends Virtualization.framework calls as JSON lines, and matches
-//! each with its reply.
+//! Connects the holder (the process that runs a cluster's VMs) to a `vz` VMM, the process that runs one VM on macOS.
+//! This end sends Virtualization.framework calls as JSON lines, and matches each with its reply.
 //!
 //! The VMM's messages are called *reports*. The first is a greeting with the protocol version. Each later one is either
 //! the reply to a call, or says that the VM has stopped. Replies carry no ID, so a background task keeps at most one

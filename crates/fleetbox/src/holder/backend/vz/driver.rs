@@ -73,10 +73,11 @@ impl<F: Framework> VzDriver<F> {
     }
 
     /// The framework has no reset, so this stops the VM and starts it again. The VM is recreated in between, so that a
-    /// fork boots with its own MAC addresses instead of the saved ones.
+    /// VM restored from a snapshot boots with its own MAC addresses instead of the saved ones.
     pub(super) async fn reset(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
         match self.call(VzCall::Stop).await {
+            // The VMM does not answer, so it could not start the VM again either.
             Err(e) if e.kind() == io::ErrorKind::TimedOut => return Err(e),
             // A guest that reboots may have stopped the VM already.
             Err(e) => log::debug!("cannot stop a VM for its reset: {e}"),
@@ -122,7 +123,8 @@ impl<F: Framework> VzDriver<F> {
 
     /// Pauses the VM, and writes its state to a new file. The VM stays paused, even after an error.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
-        // A NIC without a port on the switch is on the framework's NAT, and gives the VM a host-routable address.
+        // A NIC without a port on fleetbox's own switch is on the framework's NAT, and gives the VM a host-routable
+        // address.
         let has_host_nic = self.configuration.nics.iter().any(|nic| nic.port_fd.is_none());
         if has_host_nic {
             let reason = "its forks would all share the address that the host uses to reach it";

@@ -1,7 +1,8 @@
 //! The `vz` backend, which runs a VM with Apple's Virtualization.framework.
 //!
 //! The framework is a library that only a signed program may use. So the VMM is a signed copy of the current
-//! executable, which makes the calls that the holder sends it. The holder never calls the framework itself.
+//! executable, which makes the calls that the holder (the process that runs a cluster's VMs) sends it. The holder never
+//! calls the framework itself.
 //!
 //! ```text
 //! plan ─► configuration ─► driver ─► connection ══ a JSON line for each call ══► process ─► sys ─► the framework
@@ -60,8 +61,8 @@ struct VzVmm {
     resets: watch::Sender<u32>,
 }
 
-/// The text whose hash a snapshot stores. The VMM has no meaningful arguments, so this is the VM's configuration as
-/// JSON.
+/// Describes the VM's hardware. A snapshot stores the hash of this text, to tell which VMs it fits. The VMM has no
+/// meaningful arguments, so this is the VM's configuration as JSON.
 pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
     vec![serde_json::json!(configuration::from_plan(plan, &plan.scratch)).to_string()]
 }
@@ -140,7 +141,8 @@ async fn supervise(
                 console.drain();
                 false
             }
-            // The line that announces a reboot may still be in the pipe.
+            // The VM has stopped. This is a reboot only if the line that announces one is still in the pipe, which
+            // `drain` reports.
             Ok(_) = guest_stopped.wait_for(|stopped| *stopped), if can_react => console.drain(),
         };
 

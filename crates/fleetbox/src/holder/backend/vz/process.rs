@@ -1,5 +1,6 @@
-//! The main loop of a `vz` VMM. It runs before `main` in a signed copy of the executable, passes the holder's calls to
-//! Virtualization.framework, and exits when the holder does. The holder makes all decisions.
+//! The main loop of a `vz` VMM. It runs before `main` in a signed copy of the executable, and passes calls from the
+//! holder (the process that runs a cluster's VMs) to Virtualization.framework. The holder makes all decisions, and the
+//! VMM exits when the holder does.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

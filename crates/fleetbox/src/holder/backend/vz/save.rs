@@ -49,8 +49,8 @@ pub(super) async fn save(
     Ok(SaveOutcome { paused: pause_duration })
 }
 
-/// Pauses the VM, writes its state, copies its disk, and waits for the other VMs of the snapshot. Returns the content
-/// for the device file.
+/// Pauses the VM, writes its state, copies its disk, and waits until the other VMs of the snapshot have paused too, so
+/// that all are saved at the same instant. Returns the content for the device file.
 async fn write_while_paused(
     vm: &VzVm,
     plan: &SavePlan,
@@ -59,7 +59,7 @@ async fn write_while_paused(
 ) -> io::Result<Vec<u8>> {
     absent_is_none(nofollow::remove_file(state_file))?;
     // The framework has its own reasons to refuse a save, such as a locked keychain. Reporting them all as unsupported
-    // lets a warm start fall back to a boot.
+    // lets a start that wanted a cached snapshot fall back to a boot.
     let as_unsupported = |e| io::Error::new(io::ErrorKind::Unsupported, e);
     let hardware = vm.running.driver.save(state_file).await.map_err(as_unsupported)?;
     vm.copy_overlay(&plan.disk).await?;

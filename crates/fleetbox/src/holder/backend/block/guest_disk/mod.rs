@@ -1,8 +1,9 @@
-//! Serves a VM's qcow2 disk as a raw disk over NBD, for the `vz` backend, whose framework only reads raw disks. It also
-//! applies the disk faults that a test asks for.
+//! Serves a VM's qcow2 disk as a raw disk over the network block device protocol (NBD). The `vz` backend needs this,
+//! because Apple's Virtualization.framework only reads raw disks. It also applies the disk faults that a test asks for.
 //!
 //! Apple's NBD client never sends a flush or a disconnect request. So this disk has no cache, and each write is in the
-//! overlay before it is answered. The server listens on a Unix socket, to which the client may reconnect at any time.
+//! *overlay*, the disk's topmost qcow2 file, before it is answered. The server listens on a Unix socket, to which the
+//! client may reconnect at any time.
 
 use std::io;
 use std::net::Shutdown;

@@ -1,8 +1,8 @@
 //! Builds QEMU's arguments for optional hardware: CPU topology, NUMA, huge pages, Secure Boot, a TPM, SMBIOS strings,
 //! the clock's start time, live mounts and the gdb stub.
 //!
-//! These arguments are part of the text whose hash snapshots store, so neither they nor their order may change. Nothing
-//! here does I/O.
+//! A snapshot stores a hash of the command line to tell which VMs it fits, so neither these arguments nor their order
+//! may change. Nothing here does I/O.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,7 +13,8 @@ use crate::model::hardware::Firmware;
 use crate::model::plan::{Boot, BootPlan};
 use crate::model::spec::Arch;
 
-/// Each live mount is one function of the PCI device with this number.
+/// Each *live mount*, a host directory that is shared with the running guest, is one function of the PCI device with
+/// this number.
 const MOUNTS_DEVICE: u8 = 0x1c;
 
 /// The value of `-smp`: the number of CPUs, and their topology if the plan needs one.
@@ -107,8 +108,8 @@ pub(super) fn add_rest(args: &mut Args, plan: &BootPlan) {
     args.0.extend_from_slice(&hardware.qemu_args);
 }
 
-/// An SMBIOS string that makes `NetworkManager` ignore the control NIC. It is a systemd credential that creates a
-/// configuration file (systemd.system-credentials(7)).
+/// An SMBIOS string that makes `NetworkManager` ignore the control NIC, a hidden one for fleetbox's agent in the guest.
+/// It is a systemd credential that creates a configuration file (systemd.system-credentials(7)).
 ///
 /// In a first boot through firmware, cloud-init only starts the guest agent once the network is up. Without this file,
 /// `NetworkManager` would first wait a minute for a DHCP lease on the control NIC.

@@ -20,12 +20,13 @@ use crate::model::machine::{Accel, NetworkKind};
 use crate::model::plan::{Boot, BootPlan, FirmwareFiles, QemuWorkaround, Turns};
 use crate::model::spec::Arch;
 
-/// The descriptor of the main NIC's port, which is a tap or a socket to the switch.
+/// The descriptor of the main NIC's port, which is a tap or a socket to fleetbox's userspace switch.
 pub(super) const TAP_FD: RawFd = 10;
 pub(super) const QMP_FD: RawFd = 11;
-/// The descriptor of the NBD connection to a durable root disk.
+/// The descriptor of the NBD connection to a *durable* root disk, one that loses unflushed writes in a power cut.
 pub(super) const DISK_FD: RawFd = 12;
-/// The descriptor of the first extra NIC. The other extra NICs follow, and then the control NIC.
+/// The descriptor of the first extra NIC. The other extra NICs follow, and then the control NIC, a hidden one for
+/// fleetbox's agent in the guest.
 pub(super) const NICS_FD: RawFd = 13;
 /// The descriptor of the listener for gdb.
 pub(super) const GDB_FD: RawFd = 29;
@@ -58,7 +59,8 @@ pub(super) enum MemoryBacking<'a> {
     Anonymous,
     /// A shared mapping of a new snapshot's memory file, for the QEMU that receives a VM in order to save it.
     Received(&'a Path),
-    /// A private mapping of a snapshot's memory file, for a fork. The guest's writes never reach the file.
+    /// A private mapping of a snapshot's memory file, for a *fork*, a VM restored from that snapshot. The guest's
+    /// writes never reach the file.
     Restored(&'a Path),
 }
 
@@ -230,8 +232,9 @@ fn emulated_cpu(plan: &BootPlan) -> String {
         // docs/system/arm/cpu-features.rst).
         Arch::Aarch64 => "max,pauth-impdef=on".to_owned(),
         Arch::X86_64 if plan.nested_virt => format!("max,svm=on,npt=on{NO_FAST_STRING_COPY}"),
-        // `max` includes SVM, AMD's virtualization extension, even here. Turning it off makes mounts and udev fail in a
-        // Debian 12 guest: on QEMU 7.2, two of two boots failed without it, and none of four with it.
+        // `max` includes SVM, AMD's virtualization extension, although this guest did not ask for nested
+        // virtualization. Turning it off makes mounts and udev fail in a Debian 12 guest: on QEMU 7.2, two of two boots
+        // failed without it, and none of four with it.
         Arch::X86_64 => format!("max{NO_FAST_STRING_COPY}"),
     }
 }
@@ -306,13 +309,13 @@ fn add_boot(args: &mut Args, boot: &Boot) {
 /// Adds the root disk and the cloud-init seed. Each is a stack of *block nodes*, with a guest device on top.
 fn add_root_and_seed_disks(args: &mut Args, plan: &BootPlan) {
     if plan.durable {
-        // The holder handles the qcow2 files itself, and serves their content as a raw disk.
+        // fleetbox handles the qcow2 files itself, and serves their content as a raw disk.
         let server = format!("driver=nbd,server.type=fd,server.str={DISK_FD}");
         args.add("-blockdev", format!("{server},node-name=file0,discard=unmap"));
         args.add("-blockdev", format!("driver=raw,node-name={DISK_NODE},file=file0,discard=unmap"));
     } else {
         // `no-flush` also ignores the flushes that keep qcow2's own tables consistent. It is therefore only used for
-        // ephemeral disks, which nobody reads after a crash.
+        // ephemeral disks, which are deleted with their VM, so that nobody reads them after a crash.
         let cache = if plan.ephemeral { ",cache.no-flush=on" } else { "" };
         let file = format!("driver=file,filename={}{cache}", escape_commas(&path_text(&plan.disk)));
         args.add("-blockdev", format!("{file},node-name=file0,discard=unmap"));

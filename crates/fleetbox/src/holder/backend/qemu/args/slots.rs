@@ -2,8 +2,8 @@
 //! which one disk controller can be hot-plugged.
 //!
 //! The descriptions are JSON, which both the command line and QMP accept. A VM with a hot-plugged disk is therefore
-//! identical to one that started with it. The JSON is part of the text whose hash snapshots store, so it must not
-//! change. Nothing here does I/O.
+//! identical to one that started with it. A snapshot stores a hash of the command line to tell which VMs it fits, so
+//! the JSON must not change. Nothing here does I/O.
 
 use std::os::fd::RawFd;
 use std::path::Path;
@@ -14,7 +14,8 @@ use super::{Args, path_text};
 use crate::model::disk::{Bus, DiskPlan, PlacedDisk};
 use crate::model::plan::BootPlan;
 
-/// The descriptor of the NBD connection for a durable disk in slot 0. The other slots follow.
+/// The descriptor of the NBD connection for a durable disk in slot 0. The other slots follow. A *durable* disk loses
+/// unflushed writes in a power cut, for which fleetbox serves it to QEMU over NBD.
 const FIRST_NBD_FD: RawFd = 40;
 /// Each slot is one function of a PCI device, starting at this device.
 const FIRST_PCI_DEVICE: u8 = 0x1d;
@@ -82,7 +83,8 @@ pub(crate) fn drive_id(bus: Bus, slot: u8) -> String {
 /// Describes the disk's topmost block node, with all the nodes below it nested inside.
 ///
 /// `nbd_fd_name` is QEMU's name for the connection of a durable disk. `file_name` converts a host path to the name
-/// under which QEMU can open that file.
+/// under which QEMU can open that file. `ephemeral` means that the disk is deleted with its VM, so that flushes can be
+/// skipped.
 pub(crate) fn node(
     plan: &DiskPlan,
     ephemeral: bool,
