@@ -17,6 +17,7 @@ pub(crate) fn vms(current: &OsStr) -> Vec<CompletionCandidate> {
 pub(crate) fn names(current: &OsStr) -> Vec<CompletionCandidate> {
     let infos = list_vms();
     let mut clusters: Vec<&str> = infos.iter().map(|vm| vm.cluster.as_str()).collect();
+    // The listing keeps the members of a cluster together, so this needs no sort.
     clusters.dedup();
     let clusters = clusters
         .into_iter()

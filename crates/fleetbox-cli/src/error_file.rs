@@ -32,7 +32,7 @@ fn errors() -> MutexGuard<'static, Vec<ErrorRow>> {
     ERRORS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Finds the value of `--error-file` in a command line that clap could not parse.
+/// Finds the value of `--error-file` in a command line that clap could not parse. That error belongs in the file too.
 pub(crate) fn path_in_arguments(words: &[OsString]) -> Option<&Path> {
     let mut options = words.iter().take_while(|word| *word != "--");
     while let Some(word) = options.next() {
@@ -50,6 +50,7 @@ pub(crate) fn path_in_arguments(words: &[OsString]) -> Option<&Path> {
 
 /// Creates or empties the file, so that an error of an earlier call cannot be mistaken for one of this call.
 pub(crate) fn open(path: &Path) -> io::Result<()> {
+    // Under sudo, create the file with the rights of the user who ran it.
     let file = fleetbox::__private::as_invoking(|| File::create(path))??;
     FILE.get_or_init(|| file);
     Ok(())

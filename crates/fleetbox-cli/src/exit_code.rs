@@ -1,7 +1,7 @@
 //! Defines the exit codes of the `fleetbox` command, and chooses the code for an error.
 //!
 //! `args/examples.rs` and `docs/src/cli.md` list them for users. The codes from 124 on follow the conventions of
-//! shells, timeout(1) and ssh(1).
+//! shells, timeout(1) and ssh(1). A command that meets several failures exits with the highest of their codes.
 
 use fleetbox::{Blame, Error, ErrorKind};
 
@@ -34,7 +34,10 @@ pub(crate) fn for_error(error: &Error) -> u8 {
     for_kind(error.kind())
 }
 
+/// Chooses the code by who can fix the error, which the library calls its *blame*.
 pub(crate) fn for_kind(kind: ErrorKind) -> u8 {
+    // The library blames these on the request too. But such a request is well formed, and only the current state, such
+    // as a missing or stopped VM, makes it fail.
     if matches!(kind, ErrorKind::NotFound | ErrorKind::NotRunning | ErrorKind::Conflict) {
         return FAILED;
     }

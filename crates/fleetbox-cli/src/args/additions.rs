@@ -136,6 +136,7 @@ fn file(text: &str) -> Result<(String, Vec<u8>), Refused> {
     Ok((guest, read_file(host.as_ref())?))
 }
 
+/// clap needs a parser that takes a `&str` of any lifetime, which the library's generic function cannot be.
 fn read_user_data(path: &str) -> Result<String, fleetbox::Error> {
     fleetbox::read_user_data(path)
 }

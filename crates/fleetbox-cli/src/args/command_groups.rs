@@ -31,6 +31,7 @@ const GROUPS: [CommandGroup; 6] = [
 pub(super) fn grouped(mut root: Command) -> Command {
     // Building the command adds the `help` subcommand, which is listed too.
     root.build();
+    // A style prints as the escape sequence that turns it on, and with `#` as the one that turns it off.
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
     let name_lengths = root.get_subcommands().map(|command| command.get_name().len());

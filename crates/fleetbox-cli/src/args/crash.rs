@@ -1,4 +1,8 @@
 //! Defines the subcommands and options of `fleetbox crash`, which tests whether a program's data survives a power cut.
+//!
+//! A crash test records a workload's disk writes, and runs a check on each *crash state*: a disk content that a power
+//! cut could leave. The workload reports each acknowledged write with a *mark*, so that the check knows what must have
+//! survived. A state that fails the check is saved as a *finding*.
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -84,7 +84,7 @@ pub(crate) struct Cp {
 }
 
 impl Cp {
-    /// Whether the user gave any of the options that limit a copy from a VM.
+    /// Whether the user gave any of the options that limit a copy from a VM. A copy to a VM rejects them.
     pub(crate) fn has_limits(&self) -> bool {
         self.max_bytes.is_some() || self.max_entries.is_some() || self.timeout.is_some()
     }

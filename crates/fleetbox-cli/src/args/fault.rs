@@ -147,6 +147,8 @@ pub(crate) struct DamageArgs {
 }
 
 #[derive(Debug, ClapArgs)]
+// At least one fault, or `--heal`, is required. The group lists those options, so that `--disk` or `--controller` alone
+// does not satisfy it.
 #[group(id = "done", required = true, multiple = true)]
 #[command(mut_group("done", |g| g.args(["iops", "kib_per_s", "read_errors", "write_errors", "fail_write", "fail_flush", "flush_delay", "leave", "heal"])))]
 pub(crate) struct Disk {

@@ -223,6 +223,7 @@ fn options_of_new_vms() -> Vec<Id> {
     let command = VmSource::augment_args(Command::new(""));
     let command = SetupOptions::augment_args(command);
     let mut ids: Vec<Id> = command.get_arguments().map(|option| option.get_id().clone()).collect();
+    // `--vms` is a field of `FaultTestArgs` itself, so neither group contains it.
     ids.push(Id::from("vms"));
     ids
 }

@@ -67,6 +67,7 @@ pub(crate) enum ImageCommand {
 }
 
 #[derive(Debug, ClapArgs)]
+// A build needs exactly one source: a Debian release or a recipe file.
 #[command(group = clap::ArgGroup::new("what").args(["alias", "file"]).required(true))]
 pub(crate) struct ImageBuild {
     /// debian-12 or debian-13. The build takes about a minute and temporarily uses 1.5 GiB in /var/tmp or TMPDIR

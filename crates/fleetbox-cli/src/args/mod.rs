@@ -231,7 +231,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Whether the command reacts to Ctrl-C itself, so that `main` must not cancel it.
+    /// Whether the command reacts to Ctrl-C itself, so that `main` must not cancel it. A capture still has to close its
+    /// file, and the guard has to outlive the test that it cleans up after.
     pub(crate) fn handles_interrupt(&self) -> bool {
         matches!(
             self,
@@ -240,7 +241,8 @@ impl Command {
         )
     }
 
-    /// Whether the command runs a program of the user's, and exits with that program's exit code.
+    /// Whether the command runs a program of the user's, and exits with that program's exit code. `main` then exits
+    /// with 255 for any error of fleetbox, because the usual codes would look like the program's.
     pub(crate) fn passes_exit_code_on(&self) -> bool {
         matches!(
             self,
@@ -256,6 +258,8 @@ impl Command {
     }
 
     /// Whether to remove the leftovers of killed processes first, as commands that look at VMs, images or snapshots do.
+    /// The exceptions are `prune`, which lists what it removes, the commands that need no VM, and those that only other
+    /// programs start.
     pub(crate) fn prunes_first(&self) -> bool {
         !matches!(
             self,

@@ -210,6 +210,7 @@ pub(super) fn policy(text: &str) -> Result<fleetbox::Egress, Refused> {
     match keyword(text) {
         Some(PolicyWord::Allow) => return Ok(fleetbox::Egress::Allow),
         Some(PolicyWord::Deny) => return Ok(fleetbox::Egress::Deny),
+        // `only` is a keyword of `net egress`. Here, the list alone has that meaning, so the check below rejects it.
         Some(PolicyWord::Only) | None => {}
     }
 

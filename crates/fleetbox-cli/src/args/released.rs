@@ -16,7 +16,9 @@ fn is_called(arg: &Arg, flag: &str) -> bool {
         .any(|name| name == flag)
 }
 
-/// Whether the command, flag or value in this line of a `words.txt` still exists.
+/// Whether the command, flag or value in this line of a `words.txt` still exists. A line is its kind, the path of a
+/// subcommand, and then any flag. A `flag` line ends in `VALUE` if the flag takes one, and a `value` line ends in one
+/// of the flag's fixed choices.
 fn holds(root: &clap::Command, line: &str) -> bool {
     let words: Vec<_> = line.split(' ').collect();
     let flag = words.iter().position(|word| word.starts_with('-')).unwrap_or(words.len());
@@ -39,6 +41,7 @@ fn holds(root: &clap::Command, line: &str) -> bool {
 #[test]
 fn the_words_of_each_release_are_understood() {
     let mut root = Args::command();
+    // Building adds `help` and `--help`, and copies the global options into each subcommand.
     root.build();
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../releases").read_dir().unwrap();
     let words: String = releases

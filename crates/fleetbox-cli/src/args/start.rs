@@ -19,6 +19,7 @@ use crate::complete;
 pub(crate) struct Up {
     /// VM names, or cluster names with `-n`. VMs listed together form a cluster: they can reach each other by name, and
     /// either all of them start or none do. With `--compose`, the cluster's name (by default, the project's name)
+    // `--compose` removes the default, so that an empty list can stand for the Compose project's name.
     #[arg(default_value = "default", default_value_if("compose", ArgPredicate::IsPresent, None), value_name = "NAME", add = ArgValueCompleter::new(complete::names))]
     pub names: Vec<String>,
     /// Start a cluster of VMs named NAME-1 to NAME-COUNT

@@ -2,7 +2,10 @@
 //!
 //! The syntax of times and sizes comes from the library; this file adds default units and ranges. A parser does not
 //! know which option it serves. Its error, a [`Refused`], completes the sentence "VALUE is ...", and `usage` adds the
-//! option's name.
+//! option's name. `Refused::new` also takes a hint, and `Refused::bare` does not.
+//!
+//! The library's `whole(text, unit, min, max)` parses a size that must be a whole number of `unit`, from `min` to
+//! `max`.
 
 use std::net::SocketAddr;
 
@@ -27,6 +30,7 @@ pub(crate) fn memory_mib(text: &str) -> Result<u32, Refused> {
 
 /// Parses a VM's memory size (default unit: GiB). The result is in MiB.
 pub(crate) fn memory_from_gib(text: &str) -> Result<u32, Refused> {
+    // Adding the unit and parsing as MiB also accepts sizes that are not whole GiB, such as `1.5` or `512M`.
     let unit = if text.ends_with(|c: char| c.is_ascii_digit()) { "G" } else { "" };
     memory_mib(&format!("{text}{unit}"))
 }

@@ -1,7 +1,7 @@
 //! Defines the options of a new VM, which every command that starts VMs accepts.
 //!
-//! Most of them have no default here, because the library must be able to tell which ones the user gave.
-//! `commands/vm_options.rs` passes them to the library.
+//! Most of them have no default here, because the library takes each value as an explicit request, and reports one that
+//! an existing VM does not meet. `commands/vm_options.rs` passes them to the library.
 
 use std::path::PathBuf;
 use std::time::Duration;

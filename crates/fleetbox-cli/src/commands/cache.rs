@@ -10,6 +10,7 @@ pub(super) fn run(args: &CacheArgs) -> Outcome {
     let cache = fleetbox::__private::ci_cache()?;
     let paths: Vec<_> = cache.paths.iter().map(|path| path.display().to_string()).collect();
     let mut stdout = std::io::stdout();
+    // `finish_output` flushes, and turns a failed write into the exit code.
     Ok(finish_output(match args.output.output {
         Format::Json => render::json(&cache),
         Format::Text if args.key => writeln!(stdout, "{}", cache.key),

@@ -13,6 +13,7 @@ use crate::{Outcome, report};
 
 pub(super) async fn run(name: &str) -> Outcome {
     let vm = find_vm(name)?;
+    // Input and output are forwarded concurrently, so each needs its own handle to the one console.
     let keyboard = vm.console();
     let screen = vm.console();
 
@@ -54,7 +55,7 @@ async fn forward_output(mut console: Console, is_terminal: bool) -> Outcome {
         }
 
         // A terminal gets the guest's control sequences unchanged, as with `ssh`, because editors and boot menus need
-        // them. Any other destination gets plain text.
+        // them. Any other destination gets plain text, in which `harmless` has escaped them.
         if !is_terminal {
             bytes.retain(|byte| *byte != b'\r');
             bytes = harmless(&bytes).into_bytes();

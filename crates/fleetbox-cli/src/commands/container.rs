@@ -19,6 +19,7 @@ pub(super) async fn run(command: ContainerCommand) -> Outcome {
         }
         ContainerCommand::Logs { name, tail } => {
             let logs = find_vm(&name)?.container().logs().await?;
+            // The guest is not trusted, so escape control characters. The library has removed the final newline.
             let mut text = harmless(logs.as_bytes());
             if !text.is_empty() {
                 text.push('\n');

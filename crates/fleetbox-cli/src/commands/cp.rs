@@ -17,6 +17,7 @@ pub(super) async fn run(args: Cp) -> Outcome {
     let user = if args.sudo { GuestUser::Root } else { GuestUser::Own };
     let placement = if args.exact { CopyPlacement::Exact } else { CopyPlacement::LikeCp };
     match (args.from, args.to) {
+        // The limits protect the host from an untrusted guest, so a copy to a VM has none.
         (CopyEndpoint::Host(_), CopyEndpoint::Guest { .. }) if has_limits => refuse(
             "limits apply only when copying from a VM",
             "remove --max-bytes, --max-entries and --timeout",
@@ -37,6 +38,7 @@ pub(super) async fn run(args: Cp) -> Outcome {
             let Some(path) = absolute_guest_path(&vm, &path).await? else {
                 return report_unknown_home(&vm);
             };
+            // If this copy is part of a test's setup, the new file must not be mistaken for one of the setup's inputs.
             nested::record_output(host.as_ref());
             let copied = copy_out(&vm, &path, host.as_ref(), limits, user, placement).await?;
             // The library lists only the first few skipped links, and counts the rest.

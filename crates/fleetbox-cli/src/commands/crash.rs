@@ -40,7 +40,7 @@ async fn shell(finding: &str, command: &[OsString]) -> Outcome {
     let replay = CrashReplay::find(finding).await?;
     let (vm, mounted) = replay.open().await?;
 
-    // A crash state that cannot be mounted is still worth a look.
+    // `mounted` is the result of mounting the crash state. One that cannot be mounted is still worth a look.
     if let Err(e) = mounted {
         report::warning(&e.report());
     }
@@ -59,6 +59,7 @@ async fn test(mut args: CrashArgs) -> Outcome {
     // Reject invalid options before spending time on a VM.
     test.validate()?;
 
+    // A crash test has its own default for the memory. `--mem` is another spelling of `--memory`, so it still wins.
     let vm_options = &mut args.machine;
     if vm_options.memory.is_none() {
         vm_options.memory = Some(vm_options.mem.unwrap_or(DEFAULT_MEMORY_MIB));
@@ -169,6 +170,8 @@ fn print_report(report: &CrashReport, output: &Output) -> u8 {
         CrashOutcome::Failed => exit_code::FAILED,
         _ => exit_code::INCONCLUSIVE,
     };
+    // `finish_output` returns 1 if the report could not be written, so that a pass without a report does not exit with
+    // 0.
     finish_output(written).max(code)
 }
 

@@ -24,6 +24,7 @@ pub(super) async fn run(
 ) -> Outcome {
     let mut share = match Share::mount(vm, plan).await? {
         Sharing::Mounted(share) => share,
+        // The fake backend of fleetbox's own tests runs commands on this host, where they see its files anyway.
         Sharing::Unnecessary => return ssh::run_in_vm(vm, options, program).await,
         Sharing::Impossible(reason) => {
             let message = format!("cannot share the host's files: {reason}");
@@ -35,6 +36,8 @@ pub(super) async fn run(
         }
     };
     let info = vm.info().await?;
+    // `plan.scope` is the set of host paths that the guest can see. `&[]` requests no further host variables, since
+    // `run --env` gives values instead. `info.host` is set for a remote VM, which gets only a few variables.
     let mut variables = Variables::choose(&plan.scope, &[], info.host.is_some());
     variables.report_withheld();
     for (name, value) in &options.env {
@@ -62,7 +65,8 @@ pub(super) async fn run(
     };
     let code = ssh::run_in_vm(vm, &as_root, &Program::Words(&words)).await?;
 
-    // A command that may have missed files must not count as a success.
+    // The guest reads the files on demand from a server in this process. If that has ended early, the command may have
+    // missed files, and must not count as a success. If the command has failed, its own code says more.
     let Err(error) = share.check_intact().await else { return Ok(code) };
     report::error(&error);
     Ok(if code == 0 { exit_code::NO_RESULT } else { code })

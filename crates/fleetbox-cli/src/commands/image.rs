@@ -16,6 +16,8 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
     match command {
         ImageCommand::Ls(args) => {
             let images = images::list().await?;
+            // An image that is stored but cannot be used is reported as an error, and the others are still listed.
+            // `worst` and `finish_output` are both exit codes, and the higher one wins, so that either failure shows.
             let unusable = list_unusable(&[UnusableKind::Image])?;
             let worst = report_errors(unusable.iter().map(|image| &image.error));
             Ok(worst.max(finish_output(match args.output {
@@ -62,6 +64,7 @@ async fn build(args: ImageBuild, display: &ProgressDisplay) -> Result<ImageInfo,
     let ImageBuild { alias, file, name, arch, packages, mirror, cpus, memory, disk, egress } = args;
     let arch = arch.unwrap_or_else(Arch::host);
     let Some(file) = file else {
+        // clap requires the alias if there is no file.
         let alias = alias.unwrap_or_default();
         let progress_name = name.clone().unwrap_or_else(|| alias.clone());
         let mut options = BuildOptions::default();

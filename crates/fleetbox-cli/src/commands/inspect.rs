@@ -22,8 +22,10 @@ struct Inspected {
     /// out, because they repeat other fields.
     #[serde(flatten)]
     go: Option<render::GoFields>,
+    // `VmInfo` has the next three fields too, but leaves them out of its JSON.
     arch: Arch,
     user: String,
+    /// The background process that runs the VM's cluster. `None` unless the VM is running on this host.
     holder_pid: Option<u32>,
     paths: Paths,
 }

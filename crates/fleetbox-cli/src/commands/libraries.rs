@@ -1,7 +1,7 @@
 //! Finds the shared libraries that a host program needs in order to run in a guest, by parsing the output of `ldd -v`.
 //!
 //! The user's own libraries are copied into the guest, whereas system libraries come from the guest's image. The one
-//! exception is glibc: if the guest's is too old for the program, `share` can provide the host's.
+//! exception is glibc: if the guest's is too old for the program, the host's can be shared with it (`crate::share`).
 
 use std::ffi::OsStr;
 use std::io;
@@ -52,7 +52,8 @@ impl Libraries {
     }
 
     /// Copies the libraries that the host finds outside its system directories, such as by `LD_LIBRARY_PATH` or an
-    /// rpath, unless the guest sees them anyway. If there are any, this returns their guest directory.
+    /// rpath, unless they are in `scope`, the host paths that are shared with the guest. If there are any, this returns
+    /// their guest directory.
     pub(super) async fn copy_in(
         &self,
         vm: &Vm,
@@ -69,6 +70,7 @@ impl Libraries {
             let name = library.file_name().unwrap_or_default().display();
             vm.copy_to(library.canonicalize()?, &format!("{GUEST_DIR}/{name}")).await?;
         }
+        // The copies belong to the login user, but the program may run as another user.
         vm.command("chmod").args(["-R", "a+rX", GUEST_DIR]).run().await?;
         Ok(Some(Path::new(GUEST_DIR)))
     }

@@ -24,8 +24,8 @@ pub(super) async fn run(args: Logs) -> Outcome {
     follow(&vm, bytes.len() as u64).await
 }
 
-/// Prints new output until the VM stops or nobody reads it. If the file gets shorter, the VM has booted again, and its
-/// output is read from the start.
+/// Prints new output until the VM stops or nobody reads it. `console_from` advances `offset`, and starts over if the
+/// log has become shorter, which means that the VM has booted again.
 async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
     loop {
         let bytes = fleetbox::__private::console_from(vm, &mut offset).await?;
@@ -35,6 +35,7 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
         if written.is_err() {
             return Ok(finish_output(written));
         }
+        // Only look at the state once the log is drained, because a stopped VM's log may still contain unread output.
         if bytes.is_empty() {
             if vm.state().await? == State::Stopped {
                 return Ok(0);

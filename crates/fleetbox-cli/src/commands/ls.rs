@@ -37,6 +37,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
     let is_selected = |name: &str| args.names.is_empty() || selection.names().contains(&name);
 
     let mut vms = Vec::new();
+    // The highest exit code of the errors so far. A VM that cannot be read fails the command, but not the listing.
     let mut worst = 0;
     for entry in without_unreachable_hosts(fleetbox::list().await?) {
         match entry {
@@ -48,6 +49,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
             _ => {}
         }
     }
+    // The listing above has no details for an unusable VM, so its row comes from a separate query.
     let mut unusable = list_unusable(&[UnusableKind::Vm])?;
     unusable.retain(|vm| is_selected(&vm.name));
 
@@ -55,6 +57,7 @@ pub(super) async fn run(args: Ls) -> Outcome {
         return Ok(worst.max(finish_output(print_names(&vms, &unusable))));
     }
     if args.names.is_empty() {
+        // A list of all VMs would otherwise silently lack those of the earlier Go implementation of fleetbox.
         super::warn_about_go_vms();
     }
     if vms.is_empty() && worst == 0 {

@@ -2,7 +2,8 @@
 //!
 //! A command looks up its VMs, calls the library, prints the result, and returns an exit code. It returns an error only
 //! if it cannot go on, and `main` then reports that. A command that acts on several VMs reports each failure itself,
-//! continues with the others, and exits with the highest code. This file contains the functions for these common steps.
+//! and continues with the others. It exits with the highest code, so that no success hides a failure, and the order in
+//! which the VMs finish does not matter. This file contains the functions for these common steps.
 //!
 //! Some files serve several commands:
 //!
@@ -69,8 +70,9 @@ use crate::harness::nested;
 use crate::{Outcome, exit_code, report};
 
 pub(crate) async fn run(command: Command) -> Outcome {
-    // Remove the leftovers of killed processes before the command looks at the VMs. A remote engine does that itself.
-    // A failure is only logged, because the command will then report what is wrong with the state directory.
+    // Remove the leftovers of killed processes before the command looks at the VMs. On a remote host, fleetbox's server
+    // does that itself. A failure is only logged, because the command will then report what is wrong with the state
+    // directory.
     if command.prunes_first()
         && !is_remote()
         && let Err(e) = fleetbox::prune().await

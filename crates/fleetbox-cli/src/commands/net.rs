@@ -207,6 +207,8 @@ async fn capture(name: &str, file: &Path, network: Option<&str>) -> Outcome {
 /// Starts capturing the traffic of one network, of one VM, or of a whole cluster. The file `-` means standard output.
 async fn start_capture(name: &str, file: &Path, network: Option<&str>) -> Result<Capture, Error> {
     let to_stdout = file.as_os_str() == "-";
+    // With `--network`, the name only identifies the cluster. Without it, a VM's name takes precedence over a
+    // cluster's.
     let cluster = match network {
         Some(network) => find_cluster(name).await?.on_network(network),
         None => match find_vm(name) {

@@ -13,6 +13,7 @@ use crate::{Outcome, exit_code, report};
 
 pub(super) async fn run(cluster: &Cluster, words: &[OsString]) -> Outcome {
     let mut command = tokio::process::Command::from(cluster.host_command(&words[0]).await?);
+    // Listen before the program starts, so that no signal can kill this process and leave the program behind.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut child = match command.args(&words[1..]).spawn() {

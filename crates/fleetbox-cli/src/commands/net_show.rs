@@ -73,6 +73,8 @@ struct DiskRow {
 }
 
 impl Row {
+    /// Flattens the library's description into one object. Its enums are non-exhaustive, so a kind of fault that is not
+    /// listed here still gets the common fields and the summary.
     fn new(cluster: &str, info: FaultInfo) -> Self {
         let row = Self {
             cluster: cluster.to_owned(),

@@ -1,4 +1,5 @@
-//! `fleetbox port` forwards a host address to a port of a VM, and prints that address.
+//! `fleetbox port` forwards a host address to a port of a VM, and prints that address. `--listen` only accepts a
+//! loopback address, whereas `--publish` accepts any.
 //!
 //! For a local VM, the holder (the background process that runs a cluster's VMs and network) relays the connections, so
 //! the address keeps working after this command has exited. For a VM on a remote host, the process that opened the
@@ -15,7 +16,8 @@ use crate::{Outcome, report, waits};
 pub(super) async fn run(args: Port) -> Outcome {
     let vm = find_vm(&args.name)?;
     if args.publish.is_none() && nested::is_test_vm(vm.name()) {
-        // Let the test's process open the forward, so that it lasts for the whole test even on a remote host.
+        // This command runs inside `fleetbox test`. Let that process open the forward, so that it lasts for the whole
+        // test even on a remote host. It only opens loopback forwards, so `--publish` is handled below.
         let forward = NestedAction::Forward { port: args.port, listen: args.listen };
         let address: std::net::SocketAddr = nested::ask(&vm, forward).await?;
         return Ok(finish_output(writeln!(std::io::stdout(), "{address}")));

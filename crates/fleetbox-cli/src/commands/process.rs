@@ -49,6 +49,7 @@ pub(super) async fn build_command(
     options: &Process,
     program: &Program<'_>,
 ) -> Result<Command, Error> {
+    // In a container, `--user` names one of the container's users, so podman must switch to it instead of sudo.
     if let Program::InContainer(_) = program {
         let mut command = as_login_user(vm, options, program);
         if let Some(user) = &options.user {

@@ -16,6 +16,8 @@ pub(super) async fn run(args: Restart) -> Outcome {
 }
 
 async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(), Error> {
+    // `via` is how fleetbox reaches the guest: over SSH, or through the guest agent. That decides when it counts as
+    // ready.
     let via = via.unwrap_or(via_of(&vm));
     let vm = vm.via(via);
 
@@ -29,7 +31,8 @@ async fn restart(vm: Vm, via: Option<Via>, display: ProgressDisplay) -> Result<(
         return vm.reboot().await;
     }
 
-    // As with `up`, the VM is detached, so that it keeps running after this process exits.
+    // A builder with the name of an existing VM boots that VM. As with `up`, it is detached, so that it keeps running
+    // after `release` has given up this process's handle.
     let vm = Vm::builder(vm.name()).via(via).detached(true).on_progress(progress).start().await?;
     vm.release().await;
     Ok(())

@@ -1,6 +1,7 @@
 //! `fleetbox resume` lets tests continue that are paused at a breakpoint, and prints the names of their clusters.
 //!
-//! It does not affect the VMs themselves. A VM whose CPUs are paused needs `fleetbox fault resume`.
+//! A test pauses at `vm.breakpoint()`, or after a failure with `FLEETBOX_PAUSE=failed`, and its VMs keep running
+//! meanwhile. So this does not affect the VMs themselves. A VM whose CPUs are paused needs `fleetbox fault resume`.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -25,6 +26,7 @@ pub(super) async fn run(names: Vec<String>) -> Outcome {
     for vm in vms {
         let Ok(info) = vm.info().await else { continue };
         // Resume each cluster only once. By the time we get to its next VM, the test may be at its next breakpoint.
+        // `leave_breakpoint` returns whether it has resumed a test.
         if !resumed.contains(&info.cluster) && vm.leave_breakpoint()? {
             resumed.insert(info.cluster);
         }

@@ -29,6 +29,7 @@ pub(super) async fn run(args: Rm) -> Outcome {
             }
         }
     }
+    // A failure is reported and does not spare the other VMs. The command exits with the highest code of all failures.
     let mut worst = 0;
     for vm in &selection.vms {
         // This destroys the VM directly or, if it belongs to the enclosing `fleetbox test`, asks that process to do so.

@@ -34,7 +34,8 @@ pub(super) async fn run(args: Run) -> Outcome {
     // A kernel failure, such as an oops, only fails the command if the user's own kernel or modules are being tested.
     let fail_on = if has_own_kernel { FailOn::KernelFailure } else { FailOn::Nothing };
 
-    // Invalid options are reported here instead of being returned, because `main` would exit with 255 for an error.
+    // Invalid options are reported here, with their own exit code. `main` would exit with 255 for a returned error, as
+    // it does for every command that passes on a program's exit code.
     let Some(health) = HealthPolicy::from_args(&args.health, fail_on) else {
         return Ok(exit_code::INVALID_REQUEST);
     };
@@ -48,7 +49,8 @@ pub(super) async fn run(args: Run) -> Outcome {
     let started = start_temporary_vm(&unique_name("run"), &args.machine, cold, args.quiet).await?;
     let Some(vm) = started else { return Ok(exit_code::INTERRUPTED) };
 
-    // The command runs inside the timeout, which runs inside the health check.
+    // The command runs inside the timeout, which runs inside the health check. So the guest's logs are still searched
+    // after a timeout, which they may explain.
     let command = Box::pin(async {
         match &plan {
             Some(plan) => {
@@ -86,6 +88,7 @@ async fn run_in_guest(vm: &Vm, args: &Run) -> Outcome {
 /// Runs a command whose program has been copied from `host_path` to `guest_path`.
 async fn run_copied_program(vm: &Vm, args: &Run, host_path: &str, guest_path: &str) -> Outcome {
     let libraries = Libraries::of_program(host_path.as_ref()).await?;
+    // The empty scope says that no host path is shared with the guest, so all of the user's libraries are copied.
     let library_dir = libraries.copy_in(vm, &Scope::default()).await?;
 
     // The loader searches the directories from the user's `--env` first, and then the copied libraries.

@@ -28,11 +28,13 @@ pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
         let snapshot = match entry {
             Ok(snapshot) => snapshot,
             Err(error) => {
+                // List the other setups anyway, but exit with the highest code of these errors.
                 code = code.max(report_errors([&error]));
                 continue;
             }
         };
         let name = snapshot.name();
+        // fleetbox gives this prefix to the snapshots in which it caches setups.
         if name.starts_with("setup-")
             && name.contains(&name_part)
             && let Some(inputs) = setup_inputs(&snapshot)?

@@ -1,7 +1,8 @@
 //! `fleetbox snapshot` saves, lists and deletes snapshots, and reverts VMs to them.
 //!
 //! Besides the user's named snapshots there are *golden snapshots*, which fleetbox takes by itself after the first boot
-//! of a VM configuration. Their names are generated IDs.
+//! of a VM configuration. Their names are generated IDs. A snapshot of either kind is *unusable* if it is stored but
+//! cannot be restored. It can then only be listed and deleted.
 
 use std::io::Write;
 
@@ -69,12 +70,15 @@ async fn save(source: &str, name: &str) -> Result<Snapshot, Error> {
             }
             return vm.snapshot(name).await;
         }
+        // While one of several hosts is down, a name that the others lack gives `HostUnreachable` instead of
+        // `NotFound`. It may still be the name of a cluster on a host that answers.
         Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::HostUnreachable) => e,
         Err(e) => return Err(e),
     };
 
     match Cluster::find(&nested::resolve(source)) {
         Ok(cluster) => cluster.snapshot(name).await,
+        // Several hosts have a cluster with this name.
         Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => Err(ambiguous),
         // Prefer the error about the VM, because its hint suggests similar names of both VMs and clusters.
         Err(_) => Err(vm_error),
@@ -193,6 +197,7 @@ async fn remove(names: &[String], force: bool) -> Outcome {
 async fn remove_one(name: &str) -> Result<(), Error> {
     let lookup_error = match Snapshot::find(name) {
         Ok(snapshot) => return snapshot.remove(),
+        // Several hosts have a snapshot with this name. The search below would delete an arbitrary one.
         Err(ambiguous) if ambiguous.kind() == ErrorKind::Conflict => return Err(ambiguous),
         Err(error) => error,
     };

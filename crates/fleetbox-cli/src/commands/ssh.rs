@@ -150,7 +150,9 @@ pub(super) async fn run_piped(vm: &Vm, command: &mut Command) -> Outcome {
     forward_until_exit(&mut child).await
 }
 
-/// Describes where this process's output goes, so that the library can give the guest command matching streams.
+/// Describes where this process's output goes. If both streams have one destination, the library merges them in the
+/// guest, because SSH would not keep their order. If no reader can pause the output (`drained`), the command may share
+/// its connection with others.
 fn local_streams() -> io::Result<LocalStreams> {
     let stdout = fstat(io::stdout())?;
     let stderr = fstat(io::stderr())?;
@@ -237,7 +239,8 @@ fn spawn_input_pump(child: &mut Child) {
     });
 }
 
-/// Starts copying the command's two output streams to ours. Inside a test, the output also goes into its timeline.
+/// Starts copying the command's two output streams to ours. `true` flushes each chunk, so that a prompt without a
+/// newline appears at once. Inside `fleetbox test`, the output also goes into the test's record of this call.
 fn spawn_output_pumps(child: &mut Child) -> JoinSet<io::Result<()>> {
     let mut pumps = JoinSet::new();
     if let Some(stdout) = child.stdout.take() {
@@ -304,6 +307,8 @@ struct Signals {
 
 impl Signals {
     fn listen() -> Result<Self, fleetbox::Error> {
+        // Without this, a watchdog thread would exit on SIGINT or SIGTERM if the host is remote, instead of letting us
+        // forward the signal.
         crate::interrupt::take_over();
         Ok(Self {
             resized: signal(SignalKind::window_change())?,

@@ -9,6 +9,8 @@ use crate::args::existing::Names;
 use crate::{Outcome, report};
 
 pub(super) async fn run(args: Names) -> Outcome {
+    // Without names, a VM that cannot be read is reported and left out, so that the others still get their entries.
+    // `worst` is the highest exit code of those errors. A VM that the user has named must be usable.
     let mut worst = 0;
     let vms = if args.names.is_empty() {
         let mut vms = Vec::new();

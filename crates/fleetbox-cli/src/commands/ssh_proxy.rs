@@ -20,8 +20,8 @@ pub(super) async fn run(name: &str, port: u16) -> Outcome {
         return connect(name, port).await;
     }
 
-    // OpenSSH ends its proxy with SIGHUP. Exit normally then: if the signal killed this process, a remote engine would
-    // wait for it to reconnect.
+    // OpenSSH ends its proxy with SIGHUP. Exit normally then: if the signal killed this process, fleetbox's server on a
+    // remote host would wait for it to reconnect.
     let mut hang_up = signal(SignalKind::hangup())?;
     tokio::select! {
         _ = hang_up.recv() => Ok(0),

@@ -115,6 +115,7 @@ fn run_test(args: TestArgs) -> Outcome {
             let code = scope.run(command.args(&args.command[1..])).await?;
             scope.conclude("the connection to pytest", code).await
         })?;
+        // pytest has received each part's verdict and reports it itself, so a failed part does not fail this process.
         return Ok(0);
     }
 
@@ -139,6 +140,7 @@ fn run_test(args: TestArgs) -> Outcome {
 fn report_verdict(verdict: &TestVerdict, state: CommandState) -> u8 {
     let Some(failure) = &verdict.failure else { return 0 };
     let (error_kind, code) = match state {
+        // The command is never started if one of the user's kernel modules has crashed during the boot.
         CommandState::NotRun if verdict.has_failed_kernel => ("unhealthy", exit_code::GUEST_FAILED),
         CommandState::NotRun => ("failed", exit_code::NO_RESULT),
         CommandState::Running => (ErrorKind::TimedOut.as_str(), exit_code::TIMED_OUT),
@@ -175,7 +177,8 @@ async fn run_command(
     *state = CommandState::Exited(code);
 
     // A success is in doubt if, for example, the command never contacted its VMs. That is a warning, or a failure with
-    // `--strict`.
+    // `--strict`. `conclude` consumes the scope, so ask first. It also turns a nonzero exit code into an error, which
+    // takes precedence over the doubt.
     let program = words[0].display().to_string();
     let doubt = scope.doubt().map(|doubt| format!("the command `{program}` {doubt}"));
     scope.conclude(&program, code).await?;

@@ -40,6 +40,7 @@ impl TestVms<'_> {
     pub(super) fn add_to(self, mut test: Test, options: &ScopeOptions) -> Test {
         let VmSource { machine, compose, services, durable, cold, from } = self.source;
         test = test.strict_if(options.is_strict).services(services);
+        // A Compose file and a snapshot bring their own labels, so the default ones only apply without either.
         if let Some(labels) = &self.labels {
             test = test.vms(labels.0.len()).names(&labels.0);
         } else if let Some(path) = &compose {
@@ -55,6 +56,7 @@ impl TestVms<'_> {
         }
         test.vm(move |vm| {
             let vm = machine.apply_to(vm).warm(!cold);
+            // The builder takes any call as an explicit request, so `durable(false)` would not mean "no preference".
             if durable { vm.durable(true) } else { vm }
         })
     }
@@ -75,7 +77,8 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
     environment.0.extend(values.clone());
 
     // A setup can also be a Python function. That runs inside pytest, which already has the changed variables, and the
-    // command here only waits for it.
+    // command here only waits for it. So `for_command`, which is what the command's process gets, leaves those out. The
+    // library always gets the full `environment`, because it must know the values that the setup sees.
     let is_function = !args.setup_parts.is_empty();
     let for_command =
         if is_function { SetupEnvironment(values.collect()) } else { environment.clone() };

@@ -33,6 +33,7 @@ pub(super) async fn run(args: Up) -> Outcome {
 
     let mut starts = begin_starts(&args, &display)?;
     let mut started = Vec::new();
+    // The highest exit code of the failed starts. The VMs that did start are printed all the same.
     let mut worst = 0;
     while let Some(joined) = starts.tasks.join_next().await {
         match joined {
@@ -189,7 +190,7 @@ async fn start_cluster(builder: ClusterBuilder, show_timings: bool) -> Result<Ve
         infos.push(vm.info().await);
     }
 
-    // The VMs are detached, so they keep running.
+    // Give up this process's handles before returning an error from `info`. The VMs are detached, so they keep running.
     cluster.close().await;
     infos.into_iter().collect()
 }
@@ -209,6 +210,7 @@ fn configure_cluster(
 /// Applies the options that the user gave. A *detached* VM keeps running after this process has exited.
 fn configure_vm(args: &Up, vm: VmBuilder) -> VmBuilder {
     let mut builder = args.machine.apply_to(vm.detached(true));
+    // Only call a setter for a flag that was given. The builder would take `false` as an explicit request too.
     if args.warm {
         builder = builder.warm(true);
     }

@@ -1,8 +1,8 @@
 //! Decides the result of `run` and `runner`, by combining the program's exit code with a health check of the guest.
 //!
 //! A program can succeed although it has made the kernel oops, or has crashed another process. The health check
-//! searches the guest's logs for such problems, and the [`HealthPolicy`] says which of them turn a success into a
-//! failure. The others are only warnings.
+//! searches the guest's logs for such problems, and returns a `Finding` for each. The [`HealthPolicy`] says which of
+//! them turn a success into a failure. The others are only warnings.
 
 use fleetbox::__private::{
     AllowedHealth, HealthCheck, fails_kernel_check, health_report, keep_console,
@@ -16,7 +16,10 @@ use crate::{Outcome, exit_code, report};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailOn {
     Nothing,
+    /// A panic, an oops, a BUG or a sanitizer report, another build of the kernel or a module than the user gave, or
+    /// logs that cannot be read.
     KernelFailure,
+    /// Also the lesser problems, such as a kernel WARNING, a crashed process or a failed unit.
     Anything,
 }
 
@@ -88,6 +91,7 @@ impl HealthPolicy {
         } else if !findings.is_empty() {
             report::warning(&problems);
         }
+        // These say that the guest has loaded another build of one of the user's modules, which may be on purpose.
         for warning in &check.build_warnings() {
             report::warning(warning);
         }
@@ -105,6 +109,7 @@ impl HealthPolicy {
                 Err(e) => report::warning(&format!("cannot save the console log: {}", e.report())),
             }
         }
+        // If the program has failed, its own code is passed on, whatever the guest's health.
         Ok(if code == 0 && is_unhealthy { exit_code::GUEST_FAILED } else { code })
     }
 

@@ -12,9 +12,13 @@ use crate::{Outcome, render};
 #[derive(Serialize)]
 struct VersionReport {
     version: &'static str,
+    /// The version of the protocol with a holder, the background process that runs a cluster's VMs.
     protocol: u32,
+    /// The version of the protocol with `fleetbox serve` on a remote host.
     engine_protocol: u32,
+    /// A digest of the library's source, which tells builds with the same version apart.
     build: &'static str,
+    /// The tag of the Kubernetes pod image that matches this build.
     image_tag: &'static str,
     commit: Option<&'static str>,
 }

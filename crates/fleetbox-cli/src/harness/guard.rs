@@ -67,7 +67,8 @@ impl GroupGuard {
 
 /// The guard process itself, which is the hidden command `fleetbox guard`.
 pub(crate) async fn run(directory: &Path) -> io::Result<()> {
-    // This ends by removing a directory and killing its process group, so it must not run by accident.
+    // This ends by removing a directory and killing its process group, so it must not run by accident. A real guard
+    // leads its own group, and a real test directory contains the test's socket.
     let is_group_leader = getpgrp() == getpid();
     if !is_group_leader || !directory.join(super::protocol::SOCKET).exists() {
         return Err(io::Error::other("only `fleetbox test` starts this command"));
@@ -107,6 +108,7 @@ pub(crate) async fn run(directory: &Path) -> io::Result<()> {
     if let Some(terminal) = borrowed_terminal() {
         _ = tcsetpgrp(terminal, parent_group);
     }
+    // A command that is still running gets time to clean up. After a finished one, only its leftovers remain.
     if !has_finished {
         _ = kill_current_process_group(Signal::TERM);
         tokio::time::sleep(GRACE).await;

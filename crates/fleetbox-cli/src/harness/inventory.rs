@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::args::test::InventoryGroup;
 
-/// Fails if a group has a member that is not one of the test's VMs.
+/// Fails if a group has a member that is not one of the test's VMs. `label_of` normalizes both sides, so that a Compose
+/// service such as `My_DB` matches its label `my-db`.
 pub(crate) fn check_groups(groups: &[InventoryGroup], labels: &[String]) -> Result<()> {
     for InventoryGroup { name, members } in groups {
         let is_known =
@@ -31,6 +32,7 @@ pub(super) fn inventory(
     ssh_config: &Path,
 ) -> Result<Value> {
     let labels: Vec<_> = cluster.vms().iter().map(|vm| vm.label().to_owned()).collect();
+    // The labels of a snapshot or a Compose file were not known when the command line was checked.
     check_groups(groups, &labels)?;
 
     let ssh_args = format!("-F {}", crate::render::shell_word(ssh_config.as_os_str()));

@@ -15,7 +15,10 @@
 //!    timeline. It also leaves power changes to the server, because that process holds the VMs and must read their logs
 //!    before a reboot discards them.
 //!
-//! If the command is a setup, `reads` works out which host files it depends on.
+//! The *timeline* is the list of commands and events on a failed test's page.
+//!
+//! A *setup* is a command that prepares the VMs, and whose result is cached until its inputs change. For such a
+//! command, `reads` works out which host files it depends on.
 
 pub(crate) mod guard;
 pub(crate) mod inventory;

@@ -10,7 +10,8 @@
 //! - In a setup, it reports the host files that it reads and writes.
 //!
 //! A *setup* is a command that prepares a test's VMs. Its result is cached as a snapshot until one of its *inputs*, the
-//! host files and variables that it reads, changes.
+//! host files and variables that it reads, changes. The *timeline* is the list of commands and events on a failed
+//! test's page.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -65,7 +66,8 @@ pub(crate) fn resolve(given: &str) -> String {
 }
 
 /// Like [`resolve`]. `is_work` says that this call runs a command in a guest, or copies files. A power cut during such
-/// a call is immediate, instead of waiting for the guest's logs to be read.
+/// a call is immediate, instead of waiting for the guest's logs to be read. In that delay, the command could finish or
+/// sync a write, and so hide its loss.
 pub(crate) fn resolve_for(given: &str, is_work: bool) -> String {
     let vm_name = test_vm_name(given);
     let cluster_name = test_cluster_name(given);
@@ -87,6 +89,9 @@ fn test_cluster_name(given: &str) -> Option<String> {
 }
 
 /// If this call is part of a setup, makes the setup depend on a path that the call is about to send to a guest.
+///
+/// Unlike the other reports, this fails if the test cannot be reached: with an input missing, an outdated snapshot
+/// would be reused.
 pub(crate) fn record_input(path: &Path) -> Result<()> {
     let Some(socket) = std::env::var_os(variables::SETUP_SOCKET) else { return Ok(()) };
     let input = InputPath {
@@ -103,7 +108,8 @@ pub(crate) fn record_input(path: &Path) -> Result<()> {
     })
 }
 
-/// If this call is part of a setup, reports that the call writes this host file.
+/// If this call is part of a setup, reports that the call writes this host file. A file that the setup has created then
+/// does not count as one of its inputs.
 pub(crate) fn record_output(path: &Path) {
     if let Ok(path) = std::path::absolute(path) {
         report_to_setup(SetupRead::Written(InputPath { path, extent: InputExtent::Content }));

@@ -23,6 +23,7 @@ pub(crate) struct UsageError {
 
 /// Explains clap's error about the command line `words`, which begins with the program's name.
 pub(crate) fn explain(error: &clap::Error, words: &[OsString]) -> UsageError {
+    // clap's error does not say which subcommand it is about, but the hints must name it.
     let (path, command) = innermost_command(words);
     let help_hint = format!("`{path} --help` lists its options");
     let option = argument_names(error, ContextKind::InvalidArg);

@@ -11,7 +11,7 @@ use fleetbox::testing::{CrashModel, CrashOutcome, CrashTest};
 use fleetbox::{Capability, Container, ErrorKind, Result, VmBuilder};
 
 /// Starts the `ledger` service twice. Each start appends a line to `/data/synced` and syncs it, and appends another to
-/// `/data/unsynced` without a sync.
+/// `/data/unsynced` without a sync. `mark` records that a start has completed.
 const WORKLOAD: &str = "for n in 1 2; do sudo systemctl start ledger; mark $n; done";
 
 pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
@@ -26,6 +26,7 @@ pub(super) async fn lean(vm: VmBuilder) -> Result<String> {
 pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
     let vm = vm.needs(Capability::DiskLoss).disk_slots(1).warm(true).start().await?;
     let test = CrashTest::new()
+        // This model writes data back as late as possible, so that a crash loses the unsynced lines.
         .models([CrashModel::Lazy])
         .forks(1)
         .strict(false)
@@ -41,6 +42,7 @@ pub(super) async fn crash_test(vm: VmBuilder) -> Result<String> {
             // The check gets the marks that `WORKLOAD` had recorded before the crash. Each stands for one completed
             // start of the service, and so for one line in each file.
             let count = marks.len();
+            // Fail unless every synced line has survived and the service starts again. Print the unsynced lines.
             let line = format!("[ $(wc -l </data/synced) -ge {count} ] && cat /data/unsynced && sudo systemctl start ledger");
             let unsynced = vm.ssh(&line).await?;
             if unsynced.lines().count() < count {

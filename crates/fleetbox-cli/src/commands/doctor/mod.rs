@@ -2,6 +2,9 @@
 //!
 //! The library's [`host::check`] inspects the host. With `--boot`, a *trial* follows, which takes real VMs through the
 //! [`STEPS`] and adds a row for each. `features` contains the steps that only `--full` runs.
+//!
+//! A verdict is `Good`, `Limited` (VMs work, but more slowly or with fewer features) or `Missing` (the check or step
+//! has failed). Only `Missing` fails the command, except that `--strict` also rejects a `Limited` step.
 
 mod features;
 
@@ -72,10 +75,12 @@ pub(super) async fn run(args: &Doctor) -> Outcome {
             Ok(()) => 0,
             Err(error) => trial.fail_step(&error),
         };
+        // The trial runs even after a failed host check. Keeping the highest code stops its success from hiding that.
         code = code.max(trial_code);
         if args.full {
             code = code.max(Box::pin(trial.run_features(image, args)).await);
         }
+        // Users are asked to attach this table to bug reports, so it begins with the version.
         rows.insert(0, own_version());
         rows.extend(trial.rows);
     }
@@ -125,7 +130,9 @@ struct Trial {
 }
 
 impl Trial {
-    /// Runs the basic steps. An error leaves VMs behind, but they are ephemeral, and disappear when this process ends.
+    /// Runs the basic steps. A step that only gets a wrong result adds a `Missing` row, and the trial goes on. An error
+    /// from the library ends it, because the later steps need the same VMs. Those are then left behind, but they are
+    /// ephemeral, and disappear when this process ends.
     async fn run(&mut self, image: &str, strict: bool) -> Result<(), Error> {
         use Verdict::{Good, Limited, Missing};
         let display = ProgressDisplay::new();
@@ -212,8 +219,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Runs the steps of `--full`, and returns the exit code. They are all skipped if not even the first boot has
-    /// worked.
+    /// Runs the steps of `--full`, and returns their highest exit code. If not even the first boot has worked, they are
+    /// all skipped. The result is then 0, because that failure has already set the exit code.
     async fn run_features(&mut self, image: &str, args: &Doctor) -> u8 {
         if self.rows[0].verdict == Verdict::Missing {
             self.skip_until(STEPS.len());

@@ -69,6 +69,7 @@ async fn blackout(names: &[String]) -> Outcome {
         let vm_names = vms.iter().map(|vm| vm.name().to_owned()).collect();
         return nested::ask(first, NestedAction::Blackout(vm_names)).await.map(|()| 0);
     }
+    // `blackout` rejects any VM that is not in this cluster, which also covers a mix of a test's VMs and others.
     let cluster = super::net::find_cluster(&names[0]).await?;
     cluster.blackout(vms.iter().map(Vm::name)).await.map(|()| 0)
 }
@@ -87,6 +88,7 @@ async fn run_disk(args: Disk) -> Outcome {
                 vm.fill_disk(left_mib).await?;
             }
             match impaired {
+                // Without `keep`, the fault would be healed when this process exits.
                 Some(disk) => disk.apply().await?.keep().await,
                 None => Ok(()),
             }

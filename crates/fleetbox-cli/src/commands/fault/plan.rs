@@ -32,6 +32,7 @@ pub(super) async fn run(args: Plan) -> Outcome {
     let members = cluster.iter().map(|vm| vm.name().to_owned());
     let plan = args.options.builder(&cluster).members(members).build()?;
     let code = finish_output(write!(std::io::stdout(), "{plan}"));
+    // `code` is nonzero if printing has failed. The plan could then not be replayed, so it is not run either.
     if args.dry_run || code != 0 {
         return Ok(code);
     }

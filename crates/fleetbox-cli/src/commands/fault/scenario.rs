@@ -1,4 +1,7 @@
 //! `fleetbox fault scenario` prints the plan of one of `fault test`'s built-in scenarios, without starting a VM.
+//!
+//! A *plan* is a schedule of faults, and a *scenario* is a situation that is worth testing, such as an isolated leader.
+//! Some scenarios have several plans.
 
 use std::io::Write;
 
@@ -16,7 +19,8 @@ const NO_OP: &str = ":";
 
 pub(super) fn run(args: &ScenarioArgs) -> Outcome {
     // A scenario's plans depend on which commands the test has, but not on what they do. So describe a test that never
-    // runs, with the shell's no-op for each command.
+    // runs, with the shell's no-op for each command. A test with a long-lived client does not pause between operations
+    // by default, which is what `--unthrottled` stands for.
     let mut test =
         if args.unthrottled { FaultTest::with_client(NO_OP) } else { FaultTest::new(NO_OP, NO_OP) };
     if !args.no_leader {

@@ -2,7 +2,8 @@
 //!
 //! The library's [`FaultSearch`] forks the cluster for each run, and runs the workload while it injects faults. It then
 //! heals them and runs the check. The first run, the *baseline*, has no faults. This file supplies the workload and the
-//! check, which are both host shell commands.
+//! check, which are both host shell commands. Each runs in a [`CommandScope`], which describes the fork's VMs in the
+//! command's environment, and kills whatever the command leaves running.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -57,6 +58,7 @@ pub(super) async fn run(args: SearchArgs) -> Outcome {
         check_ignores_loss: Cell::new(false),
         options: ScopeOptions {
             in_network: args.in_network,
+            // If a command names the original cluster, it must reach the fork that has the faults instead.
             original: Some(cluster.name().to_owned()),
             ..ScopeOptions::default()
         },
@@ -154,6 +156,7 @@ impl SearchCommands<'_> {
         }
 
         // Second, the check must notice a loss. Operations are numbered from 1, so claiming operation 0 simulates one.
+        // If the check passes, the search goes on, and `run` adds a warning to its report.
         eprintln!("control: the check should fail for operation 0, which never ran");
         acknowledged.insert(0, 0);
         let has_passed = check(&acknowledged).await.is_ok();

@@ -10,6 +10,9 @@ use crate::commands::finish_output;
 use crate::{exit_code, render};
 
 /// Prints the report as JSON, or else prints `text`. Returns the exit code.
+///
+/// The caller chooses the text: `fault test` prints a summary, and `fault search` prints what can be saved as a plan
+/// file.
 pub(super) fn print_report(report: &SearchReport, text: &str, output: &Output) -> u8 {
     let written = match output.output {
         Format::Text => writeln!(std::io::stdout(), "{}", text.trim_end()),
@@ -20,6 +23,8 @@ pub(super) fn print_report(report: &SearchReport, text: &str, output: &Output) -
         SearchOutcome::Failed => exit_code::FAILED,
         _ => exit_code::INCONCLUSIVE,
     };
+    // `finish_output` returns 1 if the report could not be written, so that a pass without a report does not exit with
+    // 0.
     finish_output(written).max(code)
 }
 

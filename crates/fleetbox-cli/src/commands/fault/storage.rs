@@ -16,7 +16,8 @@ pub(super) async fn damage(args: DamageArgs) -> Outcome {
     let vm = nested::find_vm(&args.name)?;
     let damage = vm.damage(args.pattern, args.kind).seed(args.seed);
     let mut file = match &args.after {
-        // Prepare before the command, so that `old-block` can restore the content that the command overwrites.
+        // The kind `old-block` simulates a lost write by restoring a block's earlier content. So `prepare` must see the
+        // file before the command overwrites it.
         Some(line) => {
             let prepared = damage.prepare().await?;
             vm.ssh(line).await?;

@@ -26,6 +26,7 @@ pub(super) async fn run(args: FaultTestArgs) -> Outcome {
     let mut interrupted =
         InterruptedReport { latest: Some(test.latest_report()), output: args.output.clone() };
     let outcome = run_to_end(test, args, options).await;
+    // The test has ended by itself, so the drop must not print a partial report.
     interrupted.latest = None;
     outcome
 }
@@ -58,6 +59,8 @@ async fn run_to_end(test: FaultTest, args: FaultTestArgs, mut options: ScopeOpti
         let report = test.run_with_check(&cluster, host_check(args.check, options)).await?;
         return Ok(print_report(&report, &report.summary(), &args.output));
     }
+    // Without a cluster, the library's `Test` starts the VMs and runs their setup. It blocks on an async runtime of its
+    // own, which is not possible inside ours.
     on_own_thread(move || {
         let default_labels = &["node-1", "node-2", "node-3"];
         let vms =
@@ -195,6 +198,8 @@ pub(super) async fn run_check(
     options: ScopeOptions,
     acknowledged: Option<&[u64]>,
 ) -> Result<()> {
+    // The scope describes the fork's VMs in the command's environment. `conclude` kills whatever the command has left
+    // running, and turns a nonzero exit code into an error.
     let scope = CommandScope::open(fork, options).await?;
     let mut command = scope.shell(line).await?;
 

@@ -49,6 +49,7 @@ pub(super) async fn copy_in(
     // which is not a mount and contains no files.
     let mut lines = answer.lines();
     let home = lines.next().unwrap_or_default();
+    // `next` comes first, because it must consume this line even if there is no package.
     let has_package = lines.next() == Some("free") && package.is_some();
     let has_room_for_binaries = lines.next() == Some("free");
     let dir = package.unwrap_or_else(|| home.into());
@@ -70,7 +71,8 @@ pub(super) async fn copy_in(
         vm.ssh(&format!(": >{GUEST_DIR}/.after")).await?;
     }
 
-    // `copy_to` takes the guest path as a string, which changes a name that is not UTF-8. Run the changed name too.
+    // `copy_to` takes the guest path as a string, which changes a name that is not UTF-8. So the path to run goes
+    // through the same conversion, or it would not exist in the guest.
     let program = guest_dir.join(args.program.file_name().unwrap_or_default());
     let program = PathBuf::from(path_text(&program));
     vm.copy_to(&args.program, &path_text(&program)).await?;

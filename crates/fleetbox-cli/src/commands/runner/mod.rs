@@ -42,6 +42,7 @@ struct GuestFiles {
     source: FileSource,
 }
 
+/// How the files have reached the guest. A `Share` keeps the host's files mounted there for as long as it exists.
 enum FileSource {
     Shared(Box<Share>),
     /// `has_package` says whether the working directory was created for this run, as a copy of a Cargo package.
@@ -134,6 +135,7 @@ impl Job<'_> {
             None => copied::copy_in(vm, &info, args, &self.outputs).await?,
         };
         let launch = self.build_launch(&files, info.host.is_some()).await?;
+        // This script in the guest sets the variables and the directory, and then replaces itself with the program.
         let script = launch.write(vm).await?;
 
         // With the host's root or C library, the program must run in the share's mount namespace. Only root can enter
@@ -172,6 +174,7 @@ impl Job<'_> {
 
     /// Chooses the program's variables, and copies in the libraries that the guest cannot see.
     async fn build_launch(&self, files: &GuestFiles, is_remote: bool) -> Result<Launch> {
+        // The scope is the set of host paths that the guest can read. After a copy, it is empty.
         let scope = match files.source {
             FileSource::Shared(_) => &self.plan.scope,
             FileSource::Copied { .. } => &Scope::default(),

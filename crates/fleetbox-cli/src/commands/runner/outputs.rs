@@ -147,7 +147,9 @@ pub(super) async fn collect_insta_snapshots(vm: &Vm, guest: &Path, host: &Path) 
     vm.collect_files(&guest, &suffixes, host).await?;
 
     // Changes to inline snapshots are lines in one file for each source file, to which other tests add their lines too.
-    // So append ours to the host's file instead of replacing it.
+    // So append ours to the host's file instead of replacing it. That takes a detour through a temporary directory,
+    // because `collect_files` would replace the file. Under sudo, `as_invoking` uses only the rights of the user who
+    // ran it. The guest chooses the file's name, so `append_below` follows no links.
     let stage = as_invoking(tempfile::tempdir)??;
     for staged in vm.collect_files(&guest, &[INLINE_PROPOSALS], &stage).await? {
         let file = staged.strip_prefix(&stage).map_err(io::Error::other)?;

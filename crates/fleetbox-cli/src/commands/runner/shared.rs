@@ -22,6 +22,8 @@ use crate::share::{Share, SharePlan, Sharing, user_mounts};
 pub(super) fn plan(args: &Runner, outputs: &Outputs, libraries: &Libraries) -> Result<SharePlan> {
     let places = Places::of_this_host();
     let mut plan = SharePlan::new(&args.host_files, &places)?;
+    // Share the workspace, the build directories and the program. `given` is the program's path as the caller wrote it,
+    // and `canonical` is the same file with all links resolved.
     plan.add_all(cargo_package().and_then(|package| places.workspace_of(&package)));
     let given = std::path::absolute(&args.program)?;
     let canonical = given.canonicalize()?;
@@ -48,7 +50,8 @@ pub(super) fn plan(args: &Runner, outputs: &Outputs, libraries: &Libraries) -> R
     plan.directories = outputs.directories();
     plan.directories.push(GUEST_DIR.into());
 
-    // With `--host-root`, the program gets the host's C library anyway.
+    // Let the guest read the host's C library, which it only uses if its own is too old. With `--host-root`, the
+    // program gets that library anyway.
     if !args.host_files.host_root
         && let Some(glibc) = libraries.glibc()
     {
@@ -84,6 +87,7 @@ pub(super) async fn mount(
             let dir = working_dir(info, plan)?;
             Ok(Some(GuestFiles { program, dir, source: FileSource::Shared(share) }))
         }
+        // The fake backend of fleetbox's own tests runs commands on this host, so it mounts nothing.
         Sharing::Unnecessary => Ok(None),
         Sharing::Impossible(reason) if is_requested => {
             let message = format!("cannot share the host's files: {reason}");
