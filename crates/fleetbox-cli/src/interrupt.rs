@@ -68,6 +68,7 @@ fn watchdog(ping: &mpsc::UnboundedSender<oneshot::Sender<()>>) -> std::io::Resul
             let (reply, replied) = oneshot::channel();
             drop(ping.send(reply));
             if tokio::time::timeout(waits::SIGNAL_RESPONSE, replied).await.is_err() {
+                // This is the code of a command that is cancelled normally, whichever signal has cancelled it.
                 break exit_code::INTERRUPTED;
             }
         };

@@ -38,15 +38,16 @@ use crate::interrupt::interrupted;
 type Outcome = Result<u8, Error>;
 
 fn main() -> ExitCode {
-    // A panic must be reported like any other error. If the error file stayed empty, a script would take the exit code
-    // for the code of its guest command.
+    // A panic must be reported like any other error. Scripts tell our errors from their guest command's by the file
+    // that `--error-file` names. If it stayed empty, they would take the exit code for the command's.
     let code = std::panic::catch_unwind(run).unwrap_or_else(|_| {
         let message = "fleetbox panicked; please report this bug";
         report::failed_with_kind(ErrorKind::Internal.as_str(), message);
         exit_code::INTERNAL
     });
 
-    // If this call was made from inside `fleetbox test`, tell that test how it ended.
+    // If this call was made from inside `fleetbox test`, tell that test how it ended. A mistake in the call is reported
+    // separately: with a misspelled VM name, `! fleetbox exec ...` would succeed without running anything.
     if let Some(message) = error_file::unnoticed_mistake(code) {
         harness::nested::record_refusal(message);
     }
@@ -91,8 +92,9 @@ fn run() -> u8 {
     run_command(args.command)
 }
 
-/// Implements `--host`. The library, and the programs that commands start, read the host from `FLEETBOX_HOST`. So this
-/// process executes itself again with that variable set. It only returns if that fails.
+/// Implements `--host`. The library, and the programs that commands start, read the host from `FLEETBOX_HOST`. Changing
+/// a process's own environment is `unsafe`, so this process executes itself again with that variable set. It only
+/// returns if that fails.
 fn restart_with_host(host: &str, words: &[OsString]) -> u8 {
     let executable = std::env::current_exe().unwrap_or_default();
     let mut command = tokio::process::Command::new(executable).into_std();
@@ -110,6 +112,7 @@ fn run_command(command: Command) -> u8 {
             return exit_code::INTERNAL;
         }
     };
+    // Commands such as `exec` run a program for the user, and exit with that program's code.
     let passes_exit_code_on = command.passes_exit_code_on();
     let needs_existing_vm = command.needs_existing_vm();
     let handles_signals = passes_exit_code_on || command.handles_interrupt();
@@ -143,6 +146,7 @@ fn run_command(command: Command) -> u8 {
         }
     };
 
+    // Background tasks get a moment to release VMs, but less if the caller is waiting for a program's exit code.
     let limit = if passes_exit_code_on { waits::CLEANUP_OF_GUEST_COMMAND } else { waits::CLEANUP };
     runtime.shutdown_timeout(limit);
     code

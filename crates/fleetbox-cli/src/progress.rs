@@ -96,6 +96,7 @@ impl ProgressLine {
             Progress::GoldenStage(stage) => self.announce(stage, "golden: "),
             Progress::Advance { stage, done, total } => self.advance(stage, done, total),
             Progress::Note(text) => self.print_line(&text),
+            // A step is one instruction in the build of a derived image. Its output follows as `Output` events.
             Progress::Step { number, total, text, cached } => {
                 self.end_stage();
                 let cached = if cached { " (cached)" } else { "" };
@@ -108,6 +109,7 @@ impl ProgressLine {
     }
 
     fn begin(&mut self, stage: Stage) {
+        // `advance` calls this for every update of a transfer, which must not restart the stage.
         if self.stage.is_some_and(|(current, _)| current == stage) {
             return;
         }

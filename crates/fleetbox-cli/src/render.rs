@@ -66,7 +66,7 @@ pub(crate) fn vms_table(vms: &[VmInfo], unusable: &[Unusable]) -> io::Result<()>
 }
 
 /// Prints a table whose rows end with an extra cell for their host, which is empty for the local host. The column only
-/// gets a heading if some row is from a remote host.
+/// gets a heading if some row is from a remote host. Otherwise it disappears when the lines are trimmed.
 pub(crate) fn rows_with_hosts(
     header: &[&str],
     lines: impl IntoIterator<Item = Vec<String>>,
@@ -159,8 +159,9 @@ pub(crate) fn shell_word(word: &std::ffi::OsStr) -> String {
     }
 }
 
-/// Returns this process's command line, for a failure page. The values of `--env` are masked, because they are often
-/// secrets, and `--error-file=PATH` is left out.
+/// Returns this process's command line, for the report of a failed test. The values of `--env` are masked, because they
+/// are often secrets. `--error-file=PATH` is left out, because the Python package adds it to each call, with a
+/// temporary file.
 pub(crate) fn own_command_line() -> String {
     let mut shown = vec!["fleetbox".to_owned()];
     let mut follows_env_flag = false;

@@ -29,6 +29,7 @@ pub(crate) fn error_with_up_hint(error: &Error) {
 fn error_with_extra_hint(error: &Error, extra_hint: Option<&str>) {
     let text = format_error(error, extra_hint);
     eprint!("{text}");
+    // If this call runs inside `fleetbox test`, the error also appears in that test's timeline.
     nested::record_stderr(text.as_bytes());
     error_file::add(ErrorRow {
         kind: error.kind().as_str(),
@@ -92,6 +93,8 @@ pub(crate) fn failed_with_cause(message: &str, cause: impl fmt::Display) {
 
 /// Warns about something that did not stop the command.
 pub(crate) fn warning(message: &str) {
+    // If this call is part of a test's cached setup, strict tests must not reuse that setup: in strict mode, the
+    // warning would have been an error.
     nested::record_warning();
     eprintln!("warning: {}", fleetbox::harmless(message.as_bytes()));
 }

@@ -23,7 +23,8 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // This fails if the terminal is gone; then there is nothing to restore.
+        // `Flush` discards unread keys, which were typed for the guest and would otherwise go to the user's shell. This
+        // fails if the terminal is gone; then there is nothing to restore.
         let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &self.before);
     }
 }

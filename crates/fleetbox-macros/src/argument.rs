@@ -32,6 +32,7 @@ pub(crate) struct Arguments {
 
 impl Arguments {
     /// Sorts the arguments, and removes the `#[vm]` attributes and the attributes of case arguments from `signature`.
+    /// `has_cases` says that the function has an attribute of rstest or test-case.
     pub(crate) fn take(signature: &mut Signature, has_cases: bool) -> Result<Self> {
         let mut arguments = Self::default();
         let mut vm_names = Vec::new();
@@ -85,7 +86,7 @@ impl Arguments {
             return Err(Error::new_spanned(&signature.ident, message));
         }
 
-        // A single argument may be a whole cluster. Its options then apply to every member, and its name to none.
+        // A single argument may be a whole cluster, so its options apply to every VM instead of the one at its index.
         for (vm_index, call) in vm_calls {
             arguments.calls.extend(if vm_names.len() == 1 {
                 for_every_vm(&call)
@@ -93,6 +94,7 @@ impl Arguments {
                 quote!(.vm_at(#vm_index, move |vm| vm #call))
             });
         }
+        // A cluster's members are not named after its argument. So a single argument only gives a name if it is a `Vm`.
         if vm_names.len() > 1 || is_type_named(&arguments.vm_types[0], "Vm") {
             arguments.calls.extend(quote!(.names([#(#vm_names),*])));
         }

@@ -11,7 +11,8 @@
 //! }
 //! ```
 //!
-//! A test with a matrix becomes a module of that name instead, with one test for each case.
+//! A test with a *matrix*, which is a list of images, kernels or backends, becomes a module of that name instead, with
+//! one test for each combination.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{ToTokens, format_ident, quote};
@@ -110,6 +111,8 @@ impl TestOptions {
                 ));
             }
         };
+        // The setup's result is cached under this hash of its source. The hash only covers this package, so `of_crates`
+        // below rejects a function from any other.
         let version = setup::version(function)?;
 
         // The setup function's signature is not visible here. So traits adapt the call: `SetupArgument` passes each VM
@@ -188,6 +191,8 @@ pub(crate) fn expand(option_tokens: Tokens, item: Tokens) -> Result<Tokens> {
 
     // The tests of a matrix go into a module. Inside it, a path in an option such as `super::IMAGE` would mean
     // something else. So each test only calls a function outside the module, which evaluates the options.
+    //
+    // Lint attributes are meant for the user's code, so they move to the body. Other attributes go on each test.
     let lints: Vec<_> =
         attrs.extract_if(.., |attribute| is_one_of(attribute, &LINT_ATTRIBUTES)).collect();
     let mut outer_items = quote!(#[cfg(test)] #(#lints)* #body);

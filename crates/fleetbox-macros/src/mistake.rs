@@ -55,6 +55,7 @@ pub(crate) fn check_library_name(compiler_arguments: impl Iterator<Item = OsStri
         .filter(|pair| pair[0] == "--extern")
         .filter_map(|pair| pair[1].split_once('='))
         .collect();
+    // A renamed library keeps its file name. If no such file is listed, nothing is known, so there is no error.
     let Some((library_name, _)) = externs.iter().find(|(_, path)| path.contains("/libfleetbox-"))
     else {
         return Ok(());

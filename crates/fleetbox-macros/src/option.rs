@@ -111,6 +111,7 @@ pub(crate) fn test_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
 pub(crate) fn vm_option(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let method = &meta.path;
     match option_name(meta).as_str() {
+        // These options have a syntax of their own, or a name that differs from their method's.
         "backend" => backend(&meta.value()?.parse()?),
         "firmware" => firmware(&meta.value()?.parse()?),
         "via" => via(&meta.value()?.parse()?),
@@ -252,7 +253,7 @@ fn egress(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     Ok(quote!(.egress(__fleetbox::Egress::Deny)))
 }
 
-/// `fixture = "host:guest"` or `fixture("host", "guest")`.
+/// `fixture = "host:guest"` or `fixture("host", "guest")`. The suffix `:modes` keeps the files' permission bits.
 fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     if meta.input.peek(syn::token::Paren) {
         let content;
@@ -280,7 +281,8 @@ fn fixture(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     })
 }
 
-/// `requires(kvm, disk_faults)`: features of the host, and capabilities of the VMs' backend.
+/// `requires(kvm, disk_faults)`. A *feature* belongs to the host, and the test is skipped without it. A *capability*
+/// belongs to a backend, and decides which one the VMs use.
 fn requires(meta: &ParseNestedMeta<'_>) -> Result<Tokens> {
     let mut calls = quote!();
     meta.parse_nested_meta(|word| {

@@ -1,5 +1,5 @@
-//! Computes the *version* of a setup function: a hash of its source code, so that editing it invalidates its cached
-//! snapshot.
+//! Computes the *version* of a setup function, which prepares a test's VMs once and is then cached as a snapshot. The
+//! version is a hash of its source code, so that editing it invalidates that snapshot.
 //!
 //! An attribute only sees its own item, and `setup = prepare` is just a name. So this searches the package's files for
 //! functions of that name, and follows what they refer to. A macro cannot resolve names, so references are matched by
@@ -74,7 +74,8 @@ fn setup_sources(package: &Path, name: &str) -> BTreeSet<String> {
         let mut modules: Vec<_> =
             files.iter().filter(|file| file.starts_with(top_dir) && *file != path).collect();
 
-        // If the function cannot be picked out of its file, the whole file counts.
+        // The function's own file usually contains tests too, and editing those should not rerun the setup. So only the
+        // items that it uses count there. If they cannot be picked out, the whole file counts, as other modules do.
         let items = reachable_items(&text, name).unwrap_or_else(|| vec![text]);
         add_with_references(path, items.join("\n"), &mut modules, &mut sources);
     }

@@ -37,6 +37,7 @@ impl client::Handler for HostKeyCheck {
         &mut self,
         shown: &PublicKeyOrCertificate,
     ) -> Result<bool, ConnectRefusal> {
+        // Compare only the key data, because a `PublicKey` also contains a comment, which the server does not send.
         let shown = match shown {
             PublicKeyOrCertificate::PublicKey { key, .. }
                 if key.key_data() == self.pinned.key_data() =>

@@ -61,6 +61,7 @@ impl PathPair {
     const WITHOUT_EFFECT: [&str; 7] =
         ["z", "Z", "cached", "delegated", "consistent", "nocopy", "rprivate"];
 
+    /// Parses a live mount, a host directory that the guest can write to unless it is marked read-only.
     pub fn mount(text: &str) -> Result<Self, Refused> {
         let hint = "write HOST:GUEST, or HOST:GUEST:ro, such as .:/src";
         let mount = Self::parse(text, &["ro", "readonly", "rw"], hint)?;
@@ -70,12 +71,14 @@ impl PathPair {
         Ok(mount)
     }
 
+    /// Parses a fixture, a read-only copy of a host directory. The option `modes` keeps its permission bits.
     pub fn fixture(text: &str) -> Result<Self, Refused> {
         let hint = "write HOST:GUEST, or HOST:GUEST:modes, such as ./site:/srv/site; for write access, use a mount \
             instead";
         Self::parse(text, &["ro", "readonly", "modes"], hint)
     }
 
+    /// Parses a single file to copy to the guest, which takes no options.
     pub fn file(text: &str) -> Result<Self, Refused> {
         Self::parse(text, &[], "write HOST:GUEST, such as motd:/etc/motd")
     }
@@ -83,7 +86,7 @@ impl PathPair {
     /// Splits `HOST:GUEST[:OPTIONS]`, and refuses any option that is not in `allowed`.
     fn parse(text: &str, allowed: &[&str], hint: &'static str) -> Result<Self, Refused> {
         // The host path may contain colons, so split where the absolute guest path starts. A relative guest path is
-        // split off too, so that its user can refuse it with a precise message.
+        // split off too, so that the caller can refuse it with a precise message. `dir:ro` has no guest path at all.
         let colon = text
             .rfind(":/")
             .or_else(|| text.find(':').filter(|colon| !Self::is_options(&text[colon + 1..])));
@@ -146,6 +149,7 @@ impl PathPair {
         let others = "ro rw r w readonly read-only read_only readwrite read-write mode modes shared rshared slave rslave private \
                       unbindable runbindable bind rbind copy exec noexec suid nosuid dev nodev U O idmap";
         let mut words = others.split(' ').chain(Self::WITHOUT_EFFECT).chain([""]);
+        // Options can also be a mode such as `0644`, a list such as `ro,z`, or a setting such as `uid=0`.
         let is_mode = (3..=4).contains(&suffix.len()) && u32::from_str_radix(suffix, 8).is_ok();
         is_mode
             || suffix.contains([',', '=']) && !suffix.contains('/')

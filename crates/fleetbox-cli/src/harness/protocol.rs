@@ -31,7 +31,8 @@ pub(crate) enum NestedAction {
     Record {
         /// The call's command line.
         text: String,
-        /// Whether the call runs a command in a guest, or copies files.
+        /// Whether the call runs a command in a guest, or copies files. A power cut during such a call is immediate,
+        /// instead of waiting for the guest's logs to be read.
         is_work: bool,
     },
     /// A setup is about to read something.
@@ -48,17 +49,19 @@ pub(crate) enum NestedAction {
     /// From the pytest plugin: asks for the verdict on one of the tests that share these VMs, or for a temporary
     /// snapshot.
     Part(PartRequest),
-    /// Asks how many calls have used the VMs.
+    /// Asks how many calls have used the VMs. A test that has made none has probably tested nothing.
     CountContacts,
     /// Cuts the power of these VMs at the same time.
     Blackout(Vec<String>),
     /// Cuts the power of VMs at a certain flush of their disks.
     CutAtFlush(FlushCutOptions),
-    /// Restarts, stops, resets, reverts or destroys the VM.
+    /// Restarts, stops, resets, reverts or destroys the VM. The test's process does so, because it must read the
+    /// guest's logs before they are lost.
     Change(PowerChange),
     /// Forwards a host address to a guest port. The test's process does so, because it outlives the call.
     Forward { port: u16, listen: SocketAddr },
-    /// Asks for the VM's health problems, except those that match one of the patterns.
+    /// Asks for the VM's health problems, such as crashes in its logs, except those that match one of the patterns. The
+    /// test's process answers, so that only problems since the start of the test count.
     Health { allowed: Vec<String> },
     /// Runs the fault plan with this text.
     RunPlan { plan: String },
@@ -67,6 +70,7 @@ pub(crate) enum NestedAction {
 /// An operation that ends a guest's current boot.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum PowerChange {
+    /// Reboots the VM, or boots it if it is stopped. `Via` chooses between SSH and the guest agent.
     Restart(Via),
     Stop {
         grace: Option<Duration>,

@@ -51,6 +51,7 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 pub(crate) struct ScopeOptions {
     /// Whether the command runs inside the cluster's network namespace (`--in-network`).
     pub in_network: bool,
+    /// Whether a success that `CommandScope::doubt` distrusts counts as a failure (`--strict`).
     pub is_strict: bool,
     /// The groups in the Ansible inventory.
     pub groups: Vec<InventoryGroup>,
@@ -58,7 +59,8 @@ pub(crate) struct ScopeOptions {
     pub parts: Option<PartSender>,
     /// The variables to set or remove for the command.
     pub environment: SetupEnvironment,
-    /// In a fault search, the name of the cluster that the command's cluster was forked from.
+    /// A fault search runs the command on forks of the cluster with this name. A nested call that uses the name is
+    /// redirected to the fork, because the original has no faults and would always pass.
     pub original: Option<String>,
 }
 
@@ -177,7 +179,8 @@ impl CommandScope {
 
     /// Sets the variables that make nested calls use the same settings as the test.
     fn configure_nested_calls(&self, command: &mut Command) {
-        // Pass on the test's `--via`. The default is only passed on if it has to override an inherited value.
+        // Pass on the test's `--via`, which chooses between SSH and the guest agent. The default is only passed on if
+        // it has to override an inherited value.
         let via = self.test.cluster.iter().next().map_or_default(|vm| via_of(&vm));
         if via != Via::default() || std::env::var_os(VIA).is_some() {
             command.env(VIA, via.as_str());
@@ -308,7 +311,7 @@ fn private_directory() -> io::Result<TempDir> {
         .tempdir_in(if fits { &parent } else { Path::new("/tmp") })
 }
 
-/// Returns the text that the command has written to [`FAILURE_FILE`], if any.
+/// Returns the text that the command has written to [`FAILURE_FILE`], if any, with control characters escaped.
 fn read_explanation(path: &Path) -> Option<String> {
     let mut bytes = Vec::new();
     File::open(path).ok()?.take(FAILURE_BYTES_MAX).read_to_end(&mut bytes).ok()?;

@@ -123,7 +123,10 @@ async fn handle_request(stream: &mut BufReader<UnixStream>, test: &ServedTest) -
         NestedAction::Blackout(names) => cluster.blackout(names).await.map(|()| Value::Null),
         NestedAction::CutAtFlush(cut) => cut.apply(cluster).await.map(|()| Value::Null),
         NestedAction::Record { text, is_work } => {
+            // Every call that names one of the test's VMs sends exactly one `Record`, besides its other requests. So
+            // only this request is counted.
             test.contact_count.fetch_add(1, Ordering::Relaxed);
+            // The row shows the call in the test's timeline. It is `None` if the VM's commands are not being recorded.
             let row = CallRow::begin(&vm, &text, is_work);
             // The second line arrives when the call ends. There is none if the call is killed.
             let output = read_line(stream).await.ok();

@@ -39,12 +39,14 @@ impl Launch {
     fn script(&self, pid_file: &str) -> Vec<u8> {
         // `exec` keeps the shell's process ID, so this is also the program's.
         let mut text = format!("echo $$ >{pid_file}\n").into_bytes();
+        // 255 is fleetbox's exit code for a program that could not be run.
         match &self.dir {
             Some(dir) => text.extend([b"cd -- ", &quoted(dir)[..], b" || exit 255\n"].concat()),
             None => text.extend(b"cd 2>/dev/null || cd /\n"),
         }
 
-        // The variables are set with env(1), because a shell rejects names such as CARGO_BIN_EXE_my-tool.
+        // The variables are set with env(1), because a shell rejects names such as CARGO_BIN_EXE_my-tool. OLDPWD is
+        // only a leftover of the `cd` above.
         text.extend(b"exec env -u OLDPWD -- PATH=");
         for dir in &self.variables.path {
             text.extend([&quoted(dir)[..], b":"].concat());

@@ -80,8 +80,9 @@ impl Share {
         if !cfg!(target_os = "linux") {
             return Ok(Sharing::Impossible("only a Linux host can share files".to_owned()));
         }
-        // The relay reads the plan from its standard input, and then the FUSE replies. It writes the FUSE requests to
-        // its standard output, and its report to its standard error.
+        // The guest's relay is `main.py`, and the module `relay` is its counterpart on the host. The program reads the
+        // plan from its standard input, and then the FUSE replies. It writes the FUSE requests to its standard output,
+        // and a one-line report on its mounts to its standard error.
         let mut relay = command.stdin(Stdio::Piped).spawn().await?;
         let (Some(mut replies), Some(requests), Some(messages)) =
             (relay.stdin.take(), relay.stdout.take(), relay.stderr.take())

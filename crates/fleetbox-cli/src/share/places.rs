@@ -112,7 +112,8 @@ impl Places {
         if !self.is_project_like(&dir) {
             return None;
         }
-        // Take the outermost workspace, and then the innermost repository around that.
+        // Take the outermost workspace, and then the innermost repository around that. In the other order, a vendored
+        // repository inside the workspace would be shared without the rest.
         let workspace = self.marked_ancestors(&dir, &WORKSPACE_MARKERS).last().unwrap_or(&dir);
         let repository = self.marked_ancestors(workspace, &REPOSITORY_MARKERS).next();
         Some(repository.unwrap_or(workspace).to_owned())
@@ -123,6 +124,7 @@ impl Places {
     pub(crate) fn build_output_of(&self, program: &Path) -> Option<PathBuf> {
         let dir = program.parent()?.canonicalize().ok()?;
         let program = dir.join(program.file_name()?);
+        // Without cargo's marker file, the program's place in cargo's directory layout shows the target directory.
         let marked_target = self.marked_ancestors(&dir, &[CARGO_TARGET_MARKER]).next();
         match marked_target.or(cargo_target_dir(&program)) {
             Some(target) if self.is_project_like(target) => Some(target.to_owned()),

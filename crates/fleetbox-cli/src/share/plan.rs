@@ -97,7 +97,7 @@ impl SharePlan {
     }
 
     /// Encodes the plan as a line with the length in bytes, followed by `key=value` fields that each end in a NUL byte.
-    /// A key is repeated for each item of a list.
+    /// A key is repeated for each item of a list. The length is needed because FUSE replies follow on the same stream.
     pub(super) fn encode(&self, vm: &VmInfo) -> Vec<u8> {
         let mut fields = Vec::new();
         let mut add = |key: &str, value: &dyn AsRef<OsStr>| {
@@ -108,6 +108,7 @@ impl SharePlan {
         if self.scope.has_host_root {
             add("host-root", &"");
         }
+        // The guest mounts nothing at or below these paths, so that the user's own mounts stay visible.
         for point in user_mounts(vm) {
             add("user-mount", &point);
         }
@@ -133,7 +134,8 @@ impl SharePlan {
                     named_files.push((name, file));
                 }
             }
-            // A library is named by its file name, but the loader by its whole path.
+            // The guest mounts each host file over its own file of that name. It keeps its libraries in a directory of
+            // its own, so they are named by file name. The loader must be at the same path as on the host.
             named_files.push((glibc.loader.as_os_str(), &glibc.loader));
             for (name, file) in named_files {
                 if let Ok(file) = file.canonicalize() {

@@ -42,6 +42,7 @@ struct FileServer {
 /// Serves the requests that arrive on `socket`, one in each datagram, until one is invalid.
 pub(super) fn serve(socket: OwnedFd, tree: Tree, owner: GuestOwner) -> io::Result<()> {
     let server = FileServer { tree: Mutex::new(tree), owner, capabilities: InitFlags::empty() };
+    // Requests carry the guest's user IDs, so `fuser` must not compare them with this process's. `Tree` limits access.
     Session::from_fd(server, socket, SessionACL::All, Config::default())?.run()
 }
 
@@ -73,7 +74,7 @@ impl FileServer {
         };
         // Shared files must be usable by the login user. A `Public` file, which the guest sees with `--host-root`,
         // keeps its owner. A `Passage` only leads to shared paths, so any user may enter it, whatever its mode is on
-        // the host.
+        // the host. Its real link count would include subdirectories that the guest cannot see.
         match access {
             Access::Shared => FileAttr { uid: self.owner.uid, gid: self.owner.gid, ..on_host },
             Access::Public => on_host,

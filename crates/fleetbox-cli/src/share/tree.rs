@@ -115,6 +115,7 @@ impl Tree {
     }
 
     pub(super) fn attributes(&mut self, number: u64) -> io::Result<NodeInfo> {
+        // An open file still has attributes after the host has deleted or replaced it.
         let metadata = match self.open_files.get(number) {
             Some(file) => file.metadata()?,
             None => self.open(number, OFlags::PATH)?.metadata()?,
@@ -252,6 +253,8 @@ impl Tree {
         if FileType::from_raw_mode(metadata.mode()) != FileType::RegularFile {
             return Err(Errno::INVAL.into());
         }
+        // `Public` files are the rest of the host, with `--host-root`. The server can read more of them than the guest
+        // should, such as its user's private files, so it checks their mode itself.
         let is_allowed = match self.node(number)?.access {
             Access::Shared => true,
             Access::Public => metadata.mode() & OTHERS_MAY_READ != 0,
@@ -260,6 +263,7 @@ impl Tree {
         if !is_allowed {
             return Err(Errno::ACCESS.into());
         }
+        // If a FIFO has replaced the file since the check, `NONBLOCK` keeps the open from hanging.
         let file = self.open(number, OFlags::RDONLY | OFlags::NONBLOCK)?;
         Ok(self.open_files.insert(number, file))
     }

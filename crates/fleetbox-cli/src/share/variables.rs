@@ -60,7 +60,8 @@ impl Variables {
         }
         chosen.withheld.sort();
 
-        // The two search paths keep only the directories that the guest can see.
+        // The two search paths keep only the directories that the guest can see. `PATH` is stored separately, because
+        // it extends the guest's own value instead of replacing it.
         if !requested.iter().any(|name| name == "PATH") {
             chosen.path = visible_dirs_in("PATH", scope);
         }

@@ -56,6 +56,7 @@ impl Capture {
         path: &Path,
     ) -> Result<Self> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        // Under sudo, this refuses a user's symbolic links, which could lead root to overwrite any file.
         let file = nofollow::open_file(path, flags).map_err(|e| Error::io("write", path, e))?;
         let capture = Self::to_file(client, scope, file.as_fd()).await?;
         Ok(Self { path: Some(path.to_owned()), ..capture })

@@ -34,7 +34,8 @@ const SHELLS: [&str; 6] = ["sh", "bash", "dash", "zsh", ".", "source"];
 
 pub(super) struct Mentions {
     pub reads: Vec<SetupRead>,
-    /// The directories that the command names or works in. Its programs may read further files there.
+    /// The directories that the command names or works in. They are not inputs themselves, but if the command turns out
+    /// to read more than it mentions, the projects around them are.
     pub directories: BTreeSet<PathBuf>,
 }
 
@@ -72,6 +73,7 @@ struct MentionSearch {
     base_directories: BTreeSet<PathBuf>,
     /// The real paths of the scripts that have been searched, so that each is searched only once.
     scripts: BTreeSet<PathBuf>,
+    /// Whether a command runs git, which makes the current commit, branch and index inputs too.
     uses_git: bool,
     paths: BTreeSet<InputPath>,
     variables: BTreeSet<String>,

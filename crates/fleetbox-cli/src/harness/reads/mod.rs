@@ -78,8 +78,9 @@ impl CommandReads {
         let visibility = check_visibility(command, directory, environment);
         let content_of = |path| InputPath { path, extent: InputExtent::Content };
 
-        // If some reads are unseen, the projects around these directories become inputs. For a program that may be
-        // Python, that is only known afterwards, but the projects must be hashed now.
+        // A read is *unseen* if it is neither reported nor found in the code. If there are any, the projects around
+        // these directories become inputs. For a program that may be Python, that is only known afterwards, so `Near`
+        // hashes the projects now, in case they are needed.
         let may_be_unseen =
             visibility.unseen_reason.is_some() || !visibility.python_candidates.is_empty();
         if may_be_unseen {
@@ -91,6 +92,7 @@ impl CommandReads {
         for read in mentions.reads {
             self.add(read);
         }
+        // Writes are reported too, so that a file that the setup creates does not count as a change to its project.
         for path in visibility.written {
             self.add(SetupRead::Written(content_of(path)));
         }
@@ -117,6 +119,7 @@ impl CommandReads {
             // The same script may appear several times, and each appearance needs a start of its own.
             let unmatched_starts = tracker_starts.entry(program.script).or_default();
             if *unmatched_starts == 0 {
+                // One such program already makes the whole project an input, so the rest need no check.
                 self.add(SetupRead::Unseen(unseen_program_reason(&program.name)));
                 return;
             }

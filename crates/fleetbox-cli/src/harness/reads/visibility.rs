@@ -104,6 +104,7 @@ impl ScriptReview<'_> {
     fn review_text(&mut self, text: &str, depth: usize) {
         let script = parse_shell(text);
         self.has_loop |= script.has_loop;
+        // Syntax such as a wildcard reads files whatever the program is, even in `echo *`.
         if let Some(syntax) = script.unknown_syntax {
             self.found.unseen_reason.get_or_insert(format!("its shell code uses {syntax}"));
         }
@@ -137,6 +138,7 @@ impl ScriptReview<'_> {
         }
 
         let (program, arguments) = words.split_first()?;
+        // A *computed* word is one that the shell expands, such as `$TOOL`, so it could start any program.
         let is_visible =
             !program.is_computed && depth < DEPTH_MAX && self.is_visible(program, arguments, depth);
         if is_visible { None } else { Some(program.text.clone()) }
@@ -161,6 +163,7 @@ impl ScriptReview<'_> {
                     |word: &ShellWord| is_assignment(word) && is_harmless_assignment(word);
                 !first.is_empty() && arguments.iter().all(is_harmless)
             }
+            // An operator such as `-f` looks at a file, so only comparisons of text and numbers are visible.
             "test" | "[" => arguments
                 .iter()
                 .all(|word| !word.text.starts_with('-') || is_listed(&word.text, TEXT_OPERATORS)),

@@ -171,7 +171,8 @@ impl ClusterBuilder {
         let cluster = plan.cluster.clone();
 
         // All members share one network, so they must run on one host. It is chosen from the first member's *pool*, its
-        // list of possible hosts. A host that already has one of these names is preferred.
+        // list of possible hosts. A host that already has one of these names is preferred, because this start must
+        // reuse the existing VMs. `&[]` means that no particular host features are required.
         let hosts = members[0].hosts()?;
         let mut names = vec![cluster.clone()];
         names.extend(plan.requests.iter().map(|request| request.name.clone()));
@@ -214,6 +215,7 @@ impl ClusterBuilder {
     fn plan(&self) -> Result<(ClusterPlan, Vec<VmBuilder>)> {
         let cluster = Name::new(&self.name)?;
         let names = self.names(&cluster)?;
+        // Options for any other name are probably misspelled, and would silently have no effect.
         for (name, _) in &self.template.overrides {
             if !names.iter().any(|member| member.as_str() == name) {
                 return Err(not_a_member_error(name, &names));
@@ -409,6 +411,8 @@ pub(crate) async fn start_members(
     members: &[VmBuilder],
 ) -> Result<Vec<Vm>> {
     for (member, request) in members.iter().zip(std::mem::take(&mut plan.requests)) {
+        // The caller has restricted the members to the cluster's host. One that names another host, or still has a
+        // choice of several, has a setting of its own that cannot be honoured.
         let member_engine = member.hosts()?.single();
         let Some(member_engine) = member_engine.filter(|candidate| candidate == engine) else {
             let message = format!("{} is on a different host from its cluster", request.name);

@@ -17,6 +17,8 @@ impl Snapshot {
     /// [`ErrorKind::InvalidName`](crate::ErrorKind::InvalidName) if a name is invalid.
     pub fn fork_cluster(&self, name: impl Into<String>) -> Result<ClusterBuilder> {
         let cluster_name = Name::new(&name.into())?;
+        // The forks must run on the host that stores the snapshot. They also inherit its choice of SSH or the guest
+        // agent (`via`), unless the caller makes another.
         let mut builder = Cluster::builder(cluster_name.to_string())
             .every(|vm| vm.on(&self.engine).default_via(self.via));
 
@@ -24,10 +26,12 @@ impl Snapshot {
         for member in &self.record().members {
             let saved = &member.record;
             let old_name = saved.name.as_str();
+            // VM names are unique across clusters, and the original may still exist, so the fork needs a new name.
             let old_prefix = format!("{}-", saved.cluster);
             let suffix = old_name.strip_prefix(&old_prefix).unwrap_or(old_name);
             let fork_name = Name::new(&format!("{cluster_name}-{suffix}"))?;
 
+            // The origin tells the start which saved VM to restore, instead of booting a new one.
             let origin = self.origin(&saved.name)?;
             let spec = saved.spec.clone();
             // The index determines a member's address, so keeping it keeps the saved connections valid.

@@ -55,6 +55,8 @@ async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Com
     engine
         .require_local("run a local program in a cluster's network")
         .map_err(|e| e.hint(ALTERNATIVES))?;
+    // Ask the *holder*, the process that runs the cluster's VMs and network, for its status. There is no holder unless
+    // a member is running.
     let status =
         engine.client(cluster).find().await?.ok_or_else(|| Error::not_running(cluster.as_str()))?;
     let refusal =
@@ -76,7 +78,8 @@ async fn prepare(engine: &Engine, cluster: &Name, program: &OsStr) -> Result<Com
 
     #[expect(clippy::disallowed_methods, reason = "the caller starts this program")]
     let mut command = Command::new(program);
-    // The namespace is found through the *holder*, the process that runs the cluster's VMs and network.
+    // The namespace is found through the holder's pid. That is unknown if the holder is outside this process's pid
+    // namespace, as in another container. `join_network` rejects the 0, which leads to the hint below.
     let holder_pid = status.pid.unwrap_or_default();
     join_network(&mut command, holder_pid, hosts_file).map_err(|e| {
         refusal

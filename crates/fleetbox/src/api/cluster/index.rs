@@ -24,6 +24,7 @@ impl LentVms {
             // continues behind that one.
             let node = list.0.get_or_init(|| Box::new((vm.clone(), Self::default())));
             let (stored, rest) = &**node;
+            // Comparing names would return a stale handle for a member that has been added again.
             if stored.is_clone_of(vm) {
                 return stored;
             }

@@ -356,6 +356,8 @@ impl Cluster {
         let uses_labels = self.lock_if_open()?.vms.iter().any(|vm| vm.label() != vm.name());
 
         if let Ok(known) = self.vm(name) {
+            // A member can be destroyed through its own handle while it stays in this list. It is then created anew.
+            // `now` blocks on the lookup, which only reads files.
             let still_exists = now(self.engine().find(known.id().name)).is_ok();
             let builder = template.builder(&known.record().name);
             // An existing VM keeps its own options, which differ from the template's if it came from `add_with`.

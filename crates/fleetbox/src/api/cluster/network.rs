@@ -167,6 +167,7 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn egress(&self, policy: Egress) -> Result<FaultGuard> {
+        // This only validates the destinations. The holder gets the policy as it was written.
         CheckedEgress::try_from(&policy)?;
         self.inject_fault(FaultKind::Egress { vm: None, policy }).await
     }
@@ -252,7 +253,8 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn capture(&self, path: impl AsRef<Path>) -> Result<Capture> {
-        // A test's transcript is reached through a member's session, so use the first member to record the file.
+        // A test lists its capture files in its *transcript*, the record of its commands. All members share that
+        // record, and only they refer to it, so go through the first one.
         if let Some(vm) = self.vms().first() {
             vm.session().note_capture(path.as_ref());
         }

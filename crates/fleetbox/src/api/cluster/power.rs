@@ -32,7 +32,8 @@ impl Cluster {
         let names = vms.iter().map(|vm| vm.id().name).collect();
         self.client().power_cut(names, None, false).await?;
 
-        // Finish each member's stop, as for a single power cut.
+        // The VMs are already off, but their handles do not know that. This second cut makes each close its
+        // connections.
         try_join_all(vms.iter().map(Vm::power_cut)).await.map(drop)
     }
 }

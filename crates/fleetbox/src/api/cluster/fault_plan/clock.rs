@@ -1,4 +1,5 @@
-//! Moves a member's wall clock while a plan runs, both for clock jumps and to catch up after a pause.
+//! Moves a member's wall clock while a fault plan runs, both for clock jumps and to *catch up*: a paused guest's clock
+//! may stand still, so it is advanced by the missed time afterwards.
 //!
 //! Starting a program in a busy guest is slow enough to upset the schedule, so one is started before the plan. A jump
 //! then takes a one-line request, and a pause can begin without waiting for the guest.
@@ -144,6 +145,7 @@ impl PlanClock {
         if let Some(setter) = &mut *slot
             && self.try_or_warn(vm, plan_end, setter.catch_up()).await.is_none()
         {
+            // Do not use the program again. After a timeout, its late reply would be taken for the next one.
             *slot = None;
         }
     }

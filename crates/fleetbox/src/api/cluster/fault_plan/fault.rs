@@ -331,6 +331,7 @@ impl PlannedFault {
             Self::CutAtFlush { nth: 0, .. } => {
                 Some(("has the flush number 0".to_owned(), "count flushes from 1"))
             }
+            // A plan's text is split at white space, so such a pattern could not be printed and parsed again.
             Self::Damage { pattern, .. } if pattern.contains(char::is_whitespace) => {
                 Some(("has white space in its pattern".to_owned(), "write `?` in its place"))
             }

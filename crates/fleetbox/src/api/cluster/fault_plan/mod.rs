@@ -228,7 +228,8 @@ fn check_overlaps(steps: &[PlanStep]) -> Result<(), (usize, Error)> {
             if earlier.end() <= step.at {
                 continue;
             }
-            // Other faults, such as a partition, may begin on a paused member, but not on one that is powered off.
+            // Other faults, such as a partition, may begin on a paused member, but not on one that is powered off,
+            // because injecting a fault requires a running VM.
             if is_vm_level || earlier.fault.kind().cuts_power() {
                 let problem = format!("begins while {vm} is still affected by `{earlier}`");
                 let hint = "schedule the two faults so that they do not overlap";

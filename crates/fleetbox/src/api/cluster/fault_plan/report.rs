@@ -50,7 +50,8 @@ impl PlanReport {
         })
     }
 
-    /// Like [`PlanReport::late`], but includes damage and aimed cuts.
+    /// Like [`PlanReport::late`], but includes damage and aimed cuts. Their delay is expected, but a fault test must
+    /// still check whether it made them miss a fault that they were meant to overlap.
     pub(crate) fn delayed(&self) -> impl Iterator<Item = &PlanOutcome> {
         self.outcomes.iter().filter(|outcome| outcome.delay() >= LATE_THRESHOLD)
     }

@@ -335,6 +335,7 @@ impl PlanRun<'_> {
 
         let began = self.start.elapsed();
         (self.on_event)(&PlanEvent::Began { step: step.clone(), at: began });
+        // A `run` step injects nothing. It runs one of the user's commands, and lasts at least until that has ended.
         if let (PlannedFault::Run { vm, name }, Some(servers)) = (&step.fault, self.servers) {
             tokio::select! {
                 () = self.stopped() => {}
@@ -356,7 +357,8 @@ impl PlanRun<'_> {
             self.act_on_servers(step, ServerAction::at_end_of(step.fault.kind())).await?;
         }
         if step.fault.kind().cuts_power() {
-            // The cut killed the clock program. Restart it before `vm_locks` admits the next pause or jump.
+            // The cut killed the guest program that sets the clock for jumps and after pauses. Restart it before
+            // `vm_locks` admits the next pause or jump.
             for (clock, name) in clocks.iter().zip(step.fault.members()) {
                 clock.prepare(&self.cluster.vm(name)?, self.servers).await;
             }

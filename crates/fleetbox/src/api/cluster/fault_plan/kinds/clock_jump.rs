@@ -58,6 +58,9 @@ impl Drop for ShiftedClock {
 
 impl FaultView<'_> {
     /// Decides whether the VM's wall clock stayed shifted by about `by_ms` throughout the fault.
+    ///
+    /// The result is `Unknown` while samples are missing, and the test then waits for more. It is `Unobservable` if
+    /// another fault or a tiny jump means that no sample could tell.
     pub(super) fn clock_jump_effect(&self, vm: usize, by_ms: i64) -> FaultEffect {
         #[expect(clippy::cast_precision_loss, reason = "100 years in ms need 42 bits")]
         let by_s = by_ms as f64 / 1000.0;
@@ -66,6 +69,7 @@ impl FaultView<'_> {
 
         // A reading counts if it is closer to the jump than to no jump, with an allowance for drift.
         let mut tolerance_s = by_s.abs() / 2.0 + CLOCK_NOISE_S;
+        // Faults that are already healed matter too, because they came after the baseline. Only a jump is undone.
         for other in self.other_faults(vm) {
             match other.step.fault.kind() {
                 // After a pause, the plan advances the wall clock by the length of the pause.

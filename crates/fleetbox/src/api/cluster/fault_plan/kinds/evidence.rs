@@ -107,6 +107,9 @@ impl PhaseEvidence {
 }
 
 /// Whether the samples show that a fault worked. [`combined_effect`] depends on the order of the variants.
+///
+/// `Absent` prevents a pass, and so does `Unknown` if it remains after the test has waited for more samples. The run is
+/// then inconclusive. `Unobservable` faults are only counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(test, derive(Deserialize))]
 #[serde(rename_all = "snake_case")]
@@ -122,7 +125,7 @@ pub(crate) enum FaultEffect {
 }
 
 /// Combines the effects of a fault on several links or VMs. Later variants take precedence, so a single part that is
-/// absent or unknown outweighs all the parts that were seen.
+/// absent or unknown outweighs all the parts that were seen. A part that cannot be observed outweighs nothing.
 pub(super) fn combined_effect(parts: impl Iterator<Item = FaultEffect>) -> FaultEffect {
     parts.max().unwrap_or(FaultEffect::Unobservable)
 }

@@ -18,8 +18,9 @@ const FAULTS: [&str; 8] = [
     "power-cut a",
 ];
 
-/// Parses each line as a JSON observation. The lines are one second apart, and alternate between the VMs. An invalid
-/// line simulates a request that the guest did not answer.
+/// Parses each line as a JSON observation: a guest's report of its clocks, disks and the probe packets (*beacons*) that
+/// it has received. The lines are one second apart, and alternate between the VMs. An invalid line simulates a request
+/// that the guest did not answer.
 pub(crate) fn observations(lines: &[&[u8]]) {
     let vms = LABELS.map(|label| ObservedVm { label: label.to_owned(), ..ObservedVm::default() });
     let mut evidence = PhaseEvidence {

@@ -3,7 +3,7 @@
 //! A fault test must not pass merely because its faults did nothing. So each file here contains both the code that
 //! injects its kinds of fault, and the rule that looks for their effect in samples taken from the guests.
 //!
-//! 1. When a step is due, `run` calls [`begin`], and later [`ActivePlanFault::heal`].
+//! 1. When a step is due, `run.rs` calls [`begin`], and later [`ActivePlanFault::heal`].
 //! 2. Meanwhile, a fault test keeps sampling every guest. `evidence` defines those samples.
 //! 3. The test calls [`PhaseEvidence::effect`] for each fault. That function does no I/O.
 //!
@@ -70,7 +70,7 @@ pub(super) async fn begin(
             Guarded(storage::slow_flushes(&cluster.vm(vm)?, *by).await?)
         }
         PlannedFault::Damage { .. } => unreachable!("`storage::damage` injects it"),
-        // `run` passes these to the fault test's `PlanServers`, so there is nothing to inject or heal here.
+        // `run.rs` passes these to the fault test's `PlanServers`, so there is nothing to inject or heal here.
         PlannedFault::Kill { .. }
         | PlannedFault::PauseProcess { .. }
         | PlannedFault::Run { .. } => Guarded(Vec::new()),
@@ -92,7 +92,8 @@ impl ActivePlanFault {
 }
 
 impl PhaseEvidence {
-    /// Decides from the samples collected so far whether this fault had its effect.
+    /// Decides from the samples collected so far whether this fault had its effect. `Unknown` makes the test wait for
+    /// more samples, whereas `Unobservable` says that none could tell.
     pub(crate) fn effect(&self, fault: &ObservedFault) -> FaultEffect {
         // The rules identify a VM by its index in `self.vms`.
         let mut members = Vec::new();
@@ -111,7 +112,8 @@ impl PhaseEvidence {
             }
             // The command's exit code shows that it ran, and a failure is reported separately.
             PlannedFault::Run { .. } => FaultEffect::Seen,
-            // The remaining rules depend on a guest's own network, boot, clocks or disks.
+            // The remaining rules depend on a guest's own network, boot, clocks or disks. The fake guests of fleetbox's
+            // own tests have none of those.
             _ if !self.are_guests_real => FaultEffect::Unobservable,
             PlannedFault::Cut { .. } => view.cut_effect(first, members[1]),
             PlannedFault::Partition { groups } => view.partition_effect(groups, &members),

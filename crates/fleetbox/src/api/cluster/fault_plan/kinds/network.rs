@@ -132,7 +132,10 @@ impl FaultView<'_> {
     }
 
     /// Checks one link by the echoes of the beacons that `vm` sent during the fault. It checks the latency if possible,
-    /// and otherwise the loss.
+    /// because a single echo shows that, whereas loss only shows by chance.
+    ///
+    /// Weak evidence is normal here, so it gives `Unobservable`, which lets the test pass. `Absent` makes the run
+    /// inconclusive, and needs proof.
     fn link_effect(&self, vm: usize, peer: usize, impairment: &Impairment) -> FaultEffect {
         let sent = self.beacons_sent_during(vm);
         let echoes: Vec<_> = self
@@ -180,7 +183,8 @@ impl FaultView<'_> {
     }
 
     /// A round trip crosses the link once in each direction, so it takes at least the link's minimum latency, even if
-    /// only one direction is impaired. An echo that took less than half of that was not delayed.
+    /// only one direction is impaired. To leave a margin, only an echo that took less than half of that counts as not
+    /// delayed.
     fn latency_effect(&self, echoes: &[&BeaconEcho], latency_min_s: f64) -> FaultEffect {
         match echoes.iter().find(|echo| echo.seconds < latency_min_s / 2.0) {
             None => FaultEffect::Seen,

@@ -18,7 +18,8 @@ pub(super) async fn pause(cluster: &Cluster, vm: &str) -> Result<OutageHold> {
 }
 
 impl FaultView<'_> {
-    /// Decides whether the VM was really paused.
+    /// Decides whether the VM was really paused. `Unknown` makes the test wait for more samples, so it is only returned
+    /// after the pause, when the guest can send them. Until then, silence is `Unobservable`.
     pub(super) fn pause_effect(&self, vm: usize) -> FaultEffect {
         if self.has_sample_during(vm) {
             return FaultEffect::Absent(format!("{} still answered", self.label(vm)));
@@ -38,11 +39,13 @@ impl FaultView<'_> {
             return FaultEffect::Unknown;
         };
         // A stopped clock falls behind by the length of the pause, and a running one does not fall behind at all. The
-        // threshold is halfway between the two.
+        // threshold is halfway between the two. It uses the longest possible time between the samples, so that a slow
+        // reply cannot make a stopped clock look as if it ran.
         let threshold_s = after.answered.saturating_sub(before.asked + length / 2).as_secs_f64();
         let guest_elapsed_s = after.seen.monotonic_s - before.seen.monotonic_s;
         let is_same_boot = after.seen.boot == before.seen.boot;
         let clock_kept_running = is_same_boot && guest_elapsed_s > threshold_s;
+        // QEMU stops a paused guest's clocks, but cloud-hypervisor moves them ahead when it resumes the guest.
         if clock_kept_running && self.evidence.pause_stops_clocks {
             return FaultEffect::Absent(format!("the clock of {} kept running", self.label(vm)));
         }

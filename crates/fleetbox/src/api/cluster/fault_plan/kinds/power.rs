@@ -59,6 +59,7 @@ pub(super) async fn cut(
 impl MembersOff {
     /// Boots the members, and waits until they respond.
     pub(super) async fn boot(self, cluster: &Cluster) -> Result<()> {
+        // Ending the outage would boot the members too, but `Cluster::add` also waits for them and keeps them running.
         let restarts = join_all(self.vms.iter().map(|vm| restart(cluster, vm.as_str()))).await;
         // End the outage even if a restart failed, because the holder then boots that member. A member that was
         // *detached* (running without any handle) before the cut also becomes detached again.
@@ -130,8 +131,10 @@ async fn next_acknowledgement(
 }
 
 impl FaultView<'_> {
-    /// A power cut worked if the VM's boot IDs before and after the fault differ.
+    /// A power cut worked if the VM's boot IDs before and after the fault differ. They come from *samples*, which a
+    /// fault test keeps requesting from each guest. `Unknown` makes it wait for more.
     pub(super) fn power_cut_effect(&self, vm: usize) -> FaultEffect {
+        // The VM is off until the healing begins (`ending`), so any later sample must come from its next boot.
         let after = self.samples(vm).find(|sample| sample.asked > self.fault.ending);
         let (Some(before), Some(after)) = (self.last_sample_before(vm), after) else {
             return FaultEffect::Unknown;

@@ -21,6 +21,7 @@ pub(crate) enum ServerAction {
 }
 
 impl ServerAction {
+    /// A `damage` fault also kills the server, but through its own hooks, `before_damage` and `after_damage`.
     pub(crate) fn at_start_of(kind: PlanKind) -> Option<Self> {
         match kind {
             PlanKind::Kill => Some(Self::Kill),
@@ -41,7 +42,8 @@ impl ServerAction {
 }
 
 impl FaultView<'_> {
-    /// A kill or pause worked if the VM was sampled during the fault, and no sample shows a running server.
+    /// A kill or pause worked if the VM was sampled during the fault, and no sample shows a running server. The agent
+    /// keeps answering during these faults, so without a sample, `Unknown` makes the test wait for one.
     pub(super) fn server_effect(&self, vm: usize) -> FaultEffect {
         if self.samples_during(vm).any(|sample| sample.seen.is_server_active) {
             return FaultEffect::Absent(format!("the server on {} was running", self.label(vm)));

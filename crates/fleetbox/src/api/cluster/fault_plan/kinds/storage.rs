@@ -79,10 +79,14 @@ pub(crate) async fn damage(
 
 impl FaultView<'_> {
     /// Decides whether the VM's flushes really took `delay` longer. Half of the delay is enough to count.
+    ///
+    /// A server may not flush at all during the fault, so missing evidence is `Unobservable`, which lets the test pass.
+    /// Only `Absent` makes the run inconclusive.
     pub(super) fn slow_flush_effect(&self, vm: usize, delay: Duration) -> FaultEffect {
         let first = self.samples_during(vm).next();
         let last = self.samples_during(vm).next_back();
         let (Some(first), Some(last)) = (first, last) else { return FaultEffect::Unobservable };
+        // A boot resets the totals, and a pause distorts the times.
         if self.was_paused_or_off(vm) {
             return FaultEffect::Unobservable;
         }
@@ -97,6 +101,7 @@ impl FaultView<'_> {
             return FaultEffect::Unobservable;
         }
 
+        // The guest reports whole milliseconds, so rounding down could hide a short delay.
         let mean_rounded_up = Duration::from_millis(total_ms / count + 1);
         if mean_rounded_up >= delay / 2 {
             FaultEffect::Seen
