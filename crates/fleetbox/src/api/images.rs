@@ -12,9 +12,10 @@
 //! # }
 //! ```
 
-// `FLEETBOX_HOST` can name several hosts, each with its own cache. The functions that add an image therefore pass a
-// closure to `HostPool::make_image`, which runs it on every host. Remote hosts are untrusted, so `checked_image`
-// rejects an answer whose reference the caller would later open as a local path.
+// `FLEETBOX_HOST` can name several hosts, each with its own cache, which its `Engine` manages. The functions that add
+// an image therefore pass a closure to `HostPool::make_image`, which runs it on every host. Its first argument is the
+// name whose content may change, if any, so that a host that misses the update can be marked as outdated. Remote hosts
+// are untrusted, so `checked_image` rejects an answer whose reference the caller would later open as a local path.
 
 use std::path::Path;
 
@@ -182,6 +183,7 @@ pub async fn import_with_backing(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<ImageInfo> {
     let hosts = HostPool::from_env()?.with_progress(ProgressSink::new(progress));
+    // An upload would carry only `path`, and not the backing files beside it.
     let engine = hosts.require_local("import a disk with its backing files")?;
     let with_backing = true;
     engine.import(path.to_owned(), None, alias.to_owned(), arch, with_backing).await

@@ -3,7 +3,8 @@
 //!
 //! A `Host` can be a pool of several hosts. `HostPool::locate` finds the host that stores a name, and
 //! `HostPool::gather` collects the items of all hosts. Each result keeps its host's *engine*, the object that manages
-//! that host's state directory, for later calls.
+//! that host's state directory, for later calls. `gather` prints a notice for each host that does not answer, and only
+//! fails if none does. `now` blocks on a future, for the synchronous functions.
 
 use std::path::PathBuf;
 

@@ -136,6 +136,8 @@ impl SetupKey {
             if request.via == Via::Agent {
                 options.push(json!(request.via));
             }
+            // The golden key does not cover the content of fixtures (host directories that are copied into the VM), so
+            // they are tracked as inputs.
             setup.copies.extend(spec.fixtures.iter().map(|fixture| fixture.host.clone()));
         }
         let family = family_name(&setup, &options)?;
@@ -144,6 +146,7 @@ impl SetupKey {
             "its image, kernel, VMM, host CPU or login key".to_owned(),
             json!(golden_keys).to_string(),
         );
+        // A manifest lacks whatever was excluded when it was recorded, so it is only valid for the same exclusions.
         let exclusions = json!(setup.exclusions).to_string();
         setup.parts.insert("its list of exclusions".to_owned(), exclusions);
         let part_digests =
@@ -175,6 +178,8 @@ impl SetupKey {
         if let Some(part) = first_difference(&manifest.parts, &self.part_digests) {
             return stale(&format!("{part} changed"));
         }
+        // Comparing the files is the slow check, so it comes after the others. The *memo* is a local cache of their
+        // metadata, with which unchanged files need not be read.
         let mut memo = InputMemo::load(&self.family);
         if let Some(reason) = manifest.stale_reason(&self.rules, &mut memo)? {
             return stale(&reason);

@@ -25,7 +25,7 @@ use crate::sys::random;
 const STOP_GRACE: Duration = Duration::from_mins(2);
 const BYTES_PER_GIB: u64 = 1 << 30;
 
-/// Chooses a host, and builds the image there.
+/// Builds the image on each of the recipe's hosts, since every host has its own cache of layers.
 pub(super) async fn build(image: ImageRecipe) -> Result<ImageInfo> {
     let hosts = match &image.hosts {
         Some(hosts) => hosts.clone(),
@@ -200,7 +200,8 @@ impl<'a> BuildPlan<'a> {
         builder
     }
 
-    /// Runs the steps from `first_index` on, saves a layer after each, and destroys the VM.
+    /// Runs the steps from `first_index` on, saves a layer after each, and destroys the VM. The VM is ephemeral, so it
+    /// is also deleted if an error only drops its handle.
     async fn build_layers(&self, mut build_vm: BuildVm, first_index: usize) -> Result<()> {
         for index in first_index..self.steps.len() {
             self.report_step(index, false);
@@ -248,10 +249,12 @@ impl<'a> BuildPlan<'a> {
         let vm = &build_vm.vm;
         let KeyedStep { step, parent, key } = &self.steps[index];
 
-        // If no step has touched /boot, the layer can share the kernel that was extracted from the VM's image.
+        // A layer holds all changes since the VM started, so /boot is compared with that moment and not with the
+        // previous step. If it is untouched, the layer can share the kernel that was extracted from the VM's image.
         let has_same_kernel = guest::boot_checksum(vm).await? == build_vm.boot_checksum;
         let layer = LayerPlan {
             key: SafeFileName(key.clone()),
+            // The first step's parent key stands for the base image, which is not a layer of this build.
             parent: (index > 0).then(|| SafeFileName(parent.clone())),
             from: self.base_reference.for_request(),
             step: step.to_string(),

@@ -32,14 +32,14 @@ const TAIL_BYTES: usize = 64 * 1024;
 const LINE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Waits until systemd has finished booting.
+/// Waits until systemd has finished booting. A start returns as soon as SSH responds, which can be earlier.
 pub(super) async fn wait_for_boot(vm: &Vm) -> Result<()> {
     let script = "systemctl is-system-running --wait";
     crate::ssh::settle(vm.session(), script, BOOT_END_TIMEOUT).await
 }
 
-/// A checksum of the metadata of /boot and the other files that the boot depends on. It changes whenever one of them
-/// does.
+/// A checksum of the metadata of /boot and the other files that the boot depends on. While it stays the same, a new
+/// layer can reuse the kernel that was already extracted from the image.
 pub(super) async fn boot_checksum(vm: &Vm) -> Result<String> {
     as_root(vm, BOOT_FILES).await
 }
@@ -55,8 +55,8 @@ pub(super) async fn restore_identity(vm: &Vm) -> Result<()> {
     as_root(vm, REMEMBER).await.map(drop)
 }
 
-/// With `is_on`, wraps apt so that `apt-get update` tolerates a package source that is gone. Otherwise removes the
-/// wrapper.
+/// With `is_on`, wraps apt so that `apt-get update` only warns about a package source that is gone. Otherwise removes
+/// the wrapper. Debian archives a release's backports while its image still lists them, which would fail the step.
 pub(super) async fn tolerate_dead_sources(vm: &Vm, is_on: bool) -> Result<()> {
     if vm.backend().capabilities().guest {
         let mode = if is_on { "on" } else { "off" };
@@ -97,6 +97,8 @@ pub(super) async fn run(
     let stdout_stream = child.stdout.take();
     let stderr_stream = child.stderr.take();
     let tail = OutputTail { lines: Mutex::default(), progress };
+    // Both streams are read while the command runs, so that its progress shows at once. The error gets the output
+    // twice: each stream's last bytes for programs, and the last lines of both for the message.
     let (status, stdout, stderr) =
         tokio::join!(child.wait(), tail.follow(stdout_stream), tail.follow(stderr_stream));
     let output = Output { status: status?, stdout: stdout?, stderr: stderr? };

@@ -64,8 +64,8 @@ fn add(hash: &mut Sha256, part: &[u8]) {
     hash.update(part);
 }
 
-/// Hashes the names, modes and content of the copied files, but not their timestamps. If `path` itself is a symlink, it
-/// is followed. Symlinks below it are not.
+/// Hashes the names, modes and content of the copied files, but not their timestamps. Like the copy, this follows
+/// `path` itself if it is a symlink, but treats the symlinks below it as links.
 fn add_source(hash: &mut Sha256, path: &Path) -> Result<()> {
     let metadata = path.metadata().map_err(|e| {
         Error::new(ErrorKind::InvalidPath, format!("cannot find {}", path.display()))
@@ -122,6 +122,7 @@ fn add_mode(hash: &mut Sha256, metadata: &std::fs::Metadata) {
 fn add_file(hash: &mut Sha256, path: &Path) -> Result<()> {
     let read_error = |e| Error::io("read", path, e);
     let mut file = File::open(path).map_err(read_error)?;
+    // `add` needs a whole part at once. So the file is streamed into a hash of its own, and that digest is the part.
     let mut content = Sha256::new();
     let mut block = vec![0; BLOCK_BYTES];
     loop {

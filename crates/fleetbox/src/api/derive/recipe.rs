@@ -132,6 +132,8 @@ fn parse_env(
 
     match variables::parse(assignments) {
         Ok(EnvLine::Plain(name, value)) => Ok(image.env(name, value)),
+        // The line has several assignments or refers to a variable, so the guest's shell evaluates it before each later
+        // `run` step.
         Ok(EnvLine::Export(command)) => {
             image.exports.push_str(&command);
             Ok(image)

@@ -19,7 +19,8 @@ pub(super) enum EnvLine<'a> {
 pub(super) fn parse(text: &str) -> Result<EnvLine<'_>, String> {
     let (name, value) = split_assignment(text).ok_or("takes NAME=VALUE")?;
 
-    // The line only has several assignments if every word is one, as in `A=1 B=2`.
+    // The line only has several assignments if every word is one, as in `A=1 B=2`. A failed split is no error yet,
+    // because a single value may contain a lone quote, as in `A=it's`.
     if let Ok(words) = escaped_words(text, true)
         && words.len() > 1
         && words.iter().all(|word| split_assignment(word).is_some())

@@ -43,6 +43,7 @@ impl AllowedHealth {
         self.matches(&finding.to_string())
     }
 
+    /// Like `allows`, for a warning that is only text, such as the one about unused modules.
     pub(crate) fn matches(&self, text: &str) -> bool {
         self.patterns.iter().any(|pattern| pattern.is_match(text))
     }
@@ -54,7 +55,7 @@ impl AllowedHealth {
             && !self.is_strict
     }
 
-    /// The findings that no pattern matches.
+    /// The findings that no pattern matches, including those that are only a warning.
     pub fn unexpected(&self, findings: &[Finding]) -> Vec<Finding> {
         findings.iter().filter(|finding| !self.allows(finding)).cloned().collect()
     }

@@ -2,7 +2,8 @@
 //! Otherwise a test could pass without ever running the code under test. Nothing here does I/O.
 //!
 //! A build is identified by its *build ID*, a hash that the linker stores in an ELF note. [`BuildEvidence`] collects
-//! the IDs that the guest shows, and [`BuildEvidence::compare`] checks them against the user's files.
+//! the IDs that the guest shows, and [`BuildEvidence::compare`] checks them against the user's files. Those are the
+//! *given* builds: the user's kernel, the modules that come with it, and the modules that the user has *added*.
 //!
 //! A test may load another build on purpose, for example to test an upgrade. So another build is only a failure in two
 //! cases: the boot loaded it before the user's modules were mounted (it is *wrong*), or it is the user's own build from
@@ -281,6 +282,7 @@ impl BuildEvidence {
                 verdict.outdated.push(message);
             }
         } else if let Some(other) = other_at_boot {
+            // The test has not chosen this build, and has never replaced it with the given one.
             verdict.wrong.push(format!("the boot loaded {other} instead of {expected}"));
         } else if let Some(other) = other_now
             && module.is_added
@@ -298,7 +300,8 @@ impl BuildEvidence {
             return accepted.contains(&build.name);
         }
         // Without the trace, this is a guess. modinfo and depmod read a module's file too, but only loading an
-        // out-of-tree module taints the kernel.
+        // out-of-tree module taints the kernel. An in-tree module sets no taint flag, so it gets the benefit of the
+        // doubt.
         let is_tainted = self.taint & TAINT_OUT_OF_TREE != 0;
         !self.refused_modules.contains(&build.name) && (build.is_in_tree || is_tainted)
     }

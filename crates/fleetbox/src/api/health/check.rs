@@ -106,7 +106,10 @@ impl HealthCheck {
         if self.vm.record().spec.has_own_kernel_code() {
             let boot = Self::for_whole_console(&self.vm, &self.allowed);
             let mut findings = boot.findings().await?;
+            // `crash_at_boot` needs to know whether this scan found a module still loading.
             self.own_code = boot.own_code;
+            // Lockups and failed units do not count during a boot, where a busy host can cause them. Wrong builds need
+            // not be saved, because every later scan compares the builds again.
             findings.retain(|finding| {
                 finding.ailment == Ailment::Panic || finding.counts_during_boot()
             });
@@ -185,6 +188,7 @@ impl HealthCheck {
             scan.add(finding.clone());
         }
         self.vm.scan_health(&self.mark, timeout, &mut scan).await?;
+        // Only the fake backend, which boots no kernel, lacks the capability `guest`.
         if self.vm.record().spec.has_own_kernel_code() && self.vm.has_capability(|can| can.guest) {
             self.notice_lost_log(&mut scan).await?;
             self.compare_builds(&mut scan).await?;
@@ -232,6 +236,7 @@ impl HealthCheck {
         let spec = &self.vm.record().spec;
         let given = match request.await {
             Ok(Some(given)) => given,
+            // An older remote host does not know this request. That counts as a missing record, not as a failure.
             Err(e) if e.kind() != ErrorKind::ProtocolMismatch => return Err(e),
             // There is no such record. That is normal if the VM was destroyed, or if only its initrd is the user's.
             _ if !has_answered || spec.kernel.file.is_none() => return Ok(()),
@@ -263,7 +268,8 @@ impl HealthCheck {
         Ok(())
     }
 
-    /// Keeps the findings of a boot that is about to end, so that later scans include them.
+    /// Keeps the findings of a boot that is about to end, so that later scans include them. `findings` already contains
+    /// those that were saved before, so it replaces them.
     fn save(&self, findings: Vec<Finding>) {
         let mut saved = Vec::new();
         let mut outdated = Vec::new();

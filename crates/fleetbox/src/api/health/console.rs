@@ -46,7 +46,8 @@ async fn earlier_bytes(vm: &Vm) -> Result<u64> {
     }
 }
 
-/// Scans all output after the `marked` position. Returns the offset in the current console up to which it has read.
+/// Scans all output after the `marked` position. Returns the offset in the current console up to which it has read,
+/// from which `find_reset` can continue once the guest has answered.
 ///
 /// `booted` is the host time at which the kernel that was running at that position started its clock.
 pub(super) async fn read(
@@ -63,6 +64,7 @@ pub(super) async fn read(
     let mark_offset = boot_offset.saturating_add(marked.current_bytes);
 
     if marked.includes_boot {
+        // The boot is scanned as a source of its own, because fewer kinds of problem count there.
         scan.begin_source(LineSource::BootLog, None);
         read_log(vm, log, boot_offset..mark_offset, scan).await?;
     }

@@ -118,8 +118,9 @@ impl Finding {
         }
     }
 
-    /// Whether the finding counts even if it occurred while the guest was booting. Lockups and stalls do not, because a
-    /// busy host often causes them in a boot. Nor do failed units, which the test has not started.
+    /// Whether the finding counts even if it occurred while the guest was booting. Unlike `is_kernel_failure`, this
+    /// includes kernel warnings, unknown reports and resets, but not panics or wrong builds. Lockups and stalls do not
+    /// count, because a busy host often causes them in a boot. Nor do failed units, which the test has not started.
     pub(crate) fn counts_during_boot(&self) -> bool {
         let is_kernel_report_or_reset = matches!(
             self.ailment,

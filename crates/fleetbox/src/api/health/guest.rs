@@ -73,6 +73,7 @@ impl GuestPosition {
     }
 }
 
+/// Runs the script through the guest agent if there is one, because the test may have broken SSH or sudo.
 fn health_command(vm: &Vm, script: Script) -> Command {
     let mut command = vm.script(script);
     command.for_fleetbox().prefer_agent().output_limit_bytes(LOG_BYTES_MAX);
@@ -147,6 +148,8 @@ pub(super) async fn read(
             // The script was killed, so try again.
             Ok(output) if output.status.signal().is_some() => {}
             Ok(output) => {
+                // The script has ended by itself, so no reboot explains a failure, and there is no retry. Its output is
+                // scanned even then, since it may show the cause.
                 let is_valid = scan_answer(&output.stdout, since, scan);
                 if is_valid && output.status.success() {
                     return Ok(None);
@@ -192,6 +195,7 @@ fn log_command(vm: &Vm, since: &GuestPosition, scan: &HealthScan) -> Command {
     // - The console has a line whose author only the kernel log can show.
     // - The kernel or its modules are the user's. A fork's console lacks the boot, and UBSAN sets no taint flag.
     let may_skip = !scan.has_ambiguous_line && !vm.record().spec.has_own_kernel_code();
+    // The script calls sudo itself, and only if it does read the log.
     let mut command = health_command(vm, health::KERNEL_LOG);
     command.arg(if may_skip { since.taint.to_string() } else { String::new() });
     command.arg(health::KERNEL_STATE.code());

@@ -44,7 +44,9 @@ async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
     }
 }
 
-/// Describes the state of a guest that has not answered a command, by probing its agent and its SSH port.
+/// Describes the state of a guest that has not answered a command, by probing its agent and its SSH port. The agent
+/// only answers if processes still run, whereas a connection only needs the kernel. So the first probe in that order
+/// that succeeds shows how much of the guest is alive.
 pub(super) async fn explain_silence(vm: &Vm) -> String {
     let has_agent = vm.record().agent == AgentState::Running;
     let mut ping = vm.command("true");

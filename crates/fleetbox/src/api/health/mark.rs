@@ -50,8 +50,8 @@ impl Vm {
         self.take_health_mark(false).await
     }
 
-    /// With `is_new`, for a VM that has only just started, a VM that was restored from a snapshot may use the mark
-    /// saved in that snapshot.
+    /// `is_new` says that the VM has only just started. If it was restored from a snapshot, it can then reuse the mark
+    /// that was saved there, which is faster than asking its journal.
     pub(super) async fn take_health_mark(&self, is_new: bool) -> Result<HealthMark> {
         let at = SystemTime::now();
         let console = console::position(self).await?;
@@ -88,7 +88,8 @@ impl Vm {
     ) -> Result<()> {
         scan.since = Some(mark.at);
         let console_end = console::read(self, mark.console, mark.guest.booted, scan).await?;
-        // A kernel that has panicked cannot answer.
+        // The console is read first because it shows a panic. Such a kernel cannot answer, so asking it would only use
+        // up the timeout.
         if scan.is_dead {
             return Ok(());
         }
@@ -101,6 +102,7 @@ impl Vm {
         };
 
         // The guest's logs could not be read. Its kernel may have died in the meantime, so read the console again.
+        // `scan` merges equal findings, so nothing is reported twice.
         console::read(self, mark.console, mark.guest.booted, scan).await?;
         // A panic or an I/O error explains the failure, and is a finding already. A test that expects it need not allow
         // a second one.

@@ -205,6 +205,7 @@ impl ReportTracker {
         }
 
         // Without a trace, only a severe message from the kernel itself counts. Its priority is then just its level.
+        // While a report is open, such a message is taken as part of it.
         let level = line.priority?;
         if line.is_from_program() || self.open.is_some() || line.message.is_empty() {
             return None;
@@ -243,6 +244,8 @@ impl ReportTracker {
         }
         self.forget_recent();
 
+        // No trace follows a failed test or kmemleak's count of leaks. If the report awaited one, it would swallow the
+        // trace of the next problem.
         let has_no_trace =
             signs::is_failed_test(line.message) || line.message.contains(signs::MEMORY_LEAKS);
         self.open =

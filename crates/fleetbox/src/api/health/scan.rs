@@ -58,6 +58,7 @@ pub(super) struct CurrentBoot {
 pub(super) struct HealthScan {
     /// The VM's label.
     vm: String,
+    /// The user's patterns for expected problems. An *allowed* finding is still collected, but fails no test.
     allowed: AllowedHealth,
     /// The time from which the check counts problems.
     pub since: Option<SystemTime>,
@@ -173,7 +174,8 @@ impl HealthScan {
         Some(self.new_finding(ailment, message))
     }
 
-    /// Adds the finding that `line` shows, and starts collecting its call trace if it has one.
+    /// Adds the finding that `line` shows, and starts collecting its call trace if it has one. The journal's lines are
+    /// filtered and contain no traces, so they begin no report.
     fn record_logged_finding(&mut self, mut finding: Finding, line: &LogLine<'_>) {
         finding.at = self.time_of(line);
         let counts = self.source != LineSource::BootLog || finding.counts_during_boot();
@@ -267,7 +269,8 @@ impl HealthScan {
         Finding { vm: self.vm.clone(), ailment, line, at: None, trace: String::new() }
     }
 
-    /// Adds a finding with fleetbox's own text, for a problem that is not a line in a log.
+    /// Adds a finding with fleetbox's own text, for a problem that is not a line in a log. This is unrelated to the
+    /// kernel reports in `reports`.
     pub(super) fn report(&mut self, ailment: Ailment, text: &str) {
         self.add(self.new_finding(ailment, text));
     }

@@ -131,8 +131,9 @@ const COMMON_WORDS: [&str; 2] = ["BUG: ", "Oops: "];
 /// A tag such as `kernel: ` is only a prefix if it begins within this many bytes.
 const TAG_OFFSET_LIMIT: usize = 40;
 
-/// An extended regular expression with which `grep` filters the journal in the guest. It matches the longest part of
-/// each signature, so it selects every line that [`recognize`] accepts, and some others.
+/// An extended regular expression with which `grep` filters the journal in the guest, so that the guest need not send
+/// all of it. It matches only the longest part of each signature. That selects every line that [`recognize`] accepts,
+/// and `recognize` then discards the others.
 pub(super) fn journal_pattern() -> String {
     let mut alternatives = Vec::new();
     for (_, parts) in SIGNATURES {
@@ -176,7 +177,8 @@ pub(super) fn is_ambiguous(message: &str) -> bool {
 }
 
 /// Whether a problem may consist of only this line, without a call trace. That is possible for a report of an unknown
-/// kind, and for a message in which a driver uses the word `BUG: ` itself.
+/// kind, and for a message in which a driver uses the word `BUG: ` itself. If the user allows such a line, a later
+/// trace may belong to another problem, and must not be allowed along with it.
 pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
     if ailment == Ailment::KernelReport {
         return true;

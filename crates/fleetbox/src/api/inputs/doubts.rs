@@ -49,7 +49,8 @@ pub(in crate::api) struct SetupDoubts {
     pub projects: Vec<ManifestProject>,
     /// The digest of the whole environment, if the setup may have read any variable.
     pub environment: Option<String>,
-    /// The digest of the commit, branch and index, if the setup's shell code runs git.
+    /// The digest of the commit, branch and index in the working directory, if the setup's shell code runs git. Other
+    /// programs' reads of git's history are recorded in `projects`.
     pub repository: Option<String>,
     /// Why only the test run that made the snapshot may use it. The text completes "the setup runs again because ...".
     pub single_run: Option<String>,
@@ -247,7 +248,7 @@ impl DoubtRecorder {
     /// Turns the doubts into additional inputs or, where that is not possible, into a limit to the current test run.
     pub(super) fn finish(self, rules: &InputRules) -> RecordedDoubts {
         // A program with unseen reads may be Ansible, which fleetbox configures differently in strict mode (where
-        // warnings are errors).
+        // warnings are errors). If this run was strict, the setup has passed that way, and no such doubt remains.
         let depends_on_strict_mode = self.may_fail_if_strict || self.unseen.is_some();
         let stored = SetupDoubts {
             were_ignored: rules.are_inputs_complete,
@@ -287,6 +288,7 @@ impl DoubtRecorder {
         }
 
         if let Some(reason) = unknowable {
+            // This limit is the stricter one, so its notice replaces the one about the whole project.
             recorded.notice = Some(format!("runs once in each test run, since {reason}"));
             recorded.stored.single_run = Some(reason);
         }
@@ -328,6 +330,7 @@ impl RecordedDoubts {
             && let Some(build_start) = build_start_time()
         {
             let mut edited = scan.rust_changed_since(build_start);
+            // `current` lacks the excluded files and the tests' outputs, whose changes do not matter.
             if let Some(file) = edited.find(|file| current.files.contains_key(file)) {
                 let reason = format!("{file} changed after its code was compiled");
                 self.stored.single_run.get_or_insert(reason);

@@ -66,7 +66,8 @@ impl InputExclusions {
         Ok(Self { working_directory, volatile, names, paths })
     }
 
-    /// Whether a directory entry is excluded by its own path or name. The directories above it are not checked.
+    /// Whether a directory entry is excluded by its own path or name. The directories above it are not checked. That
+    /// suffices for a walk of a tree, which never enters an excluded directory. Other callers need `excludes_path`.
     pub(in crate::api) fn excludes_entry(&self, path: &Path, name: &OsStr) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         CACHE_NAMES.iter().any(|cache| name == *cache)

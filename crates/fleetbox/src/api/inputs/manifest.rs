@@ -97,8 +97,8 @@ impl SetupManifest {
         Ok(None)
     }
 
-    /// Checks the rest: what the setup may have read without fleetbox seeing it, and whether it ran under looser rules
-    /// than the present ones.
+    /// Checks the *doubts*: what the setup may have read without fleetbox seeing it, and whether it ran under looser
+    /// rules than the present ones.
     fn stale_reason_from_doubts(&self, rules: &InputRules, memo: &mut InputMemo) -> Option<String> {
         let Some(doubts) = &self.doubts else {
             // An old manifest says nothing about unseen reads or strict mode, so it only suffices if neither matters.
@@ -115,6 +115,8 @@ impl SetupManifest {
         if rules.is_strict && doubts.may_fail_if_strict {
             return Some("it has not passed in strict mode yet".to_owned());
         }
+        // The user has declared that the setup reads nothing unseen. That only spares the comparison of the project and
+        // the environment, so the limit to one test run and strict mode are checked first.
         if rules.are_inputs_complete {
             return None;
         }

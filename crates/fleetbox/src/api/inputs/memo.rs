@@ -69,6 +69,7 @@ impl InputMemo {
     }
 
     /// Names a file that differs between the recorded and the current content of an input, if the memo can tell.
+    /// `files` can be large, so it is a separate record that is only read here, after a change.
     pub(in crate::api) fn changed_file(
         &self,
         recorded_digest: &str,

@@ -109,7 +109,8 @@ pub(crate) struct RecordedInputs {
     pub(in crate::api) contents: Vec<InputContent>,
     /// The metadata digest for each of the manifest's paths, in the same order.
     pub(in crate::api) stamps: Vec<Option<String>>,
-    /// A file within a declared input that changed while the setup ran.
+    /// A file within a declared input that changed while the setup ran. The caller then discards the setup's result. If
+    /// an undeclared input has changed, the result is merely not reused.
     pub changed_declared: Option<String>,
     /// Tells the user why the setup will run more often than they may expect. It completes "the setup NAME ...".
     pub notice: Option<String>,
@@ -211,7 +212,8 @@ impl InputRecorder {
         Ok(())
     }
 
-    /// Hashes an input at its first report. At any later report, checks whether it has changed since.
+    /// Hashes an input at its first report. At any later report, checks whether it has changed since. An input is a
+    /// path with an *extent*, which says how much of it counts, so one path can have several entries.
     fn insert(&self, input: InputPath, scan: &InputScan, source: InputSource) {
         let RecorderState { seen, doubts, .. } = &mut *unpoisoned(&self.state);
         let changed_since_start = scan.changed_at().is_some_and(|time| time >= self.began);
@@ -233,6 +235,8 @@ impl InputRecorder {
         }
 
         if let Some(earlier) = seen.get_mut(&input) {
+            // The most certain source wins, because the source decides how a change is treated at the end. A later
+            // mention must not excuse a change to a file that was really read or declared.
             earlier.source = earlier.source.max(source);
             earlier.changed_since_start |= changed_since_start;
             earlier.compare(scan);
@@ -283,6 +287,8 @@ impl InputRecorder {
         }
 
         // The git-ignored files that the setup has read are not part of its project, so each is an input of its own.
+        // The checkout's ID is stored with it, so that a fresh checkout, which lacks such files, can still reuse the
+        // snapshot.
         for path in ignored {
             let input = InputPath { path, extent: InputExtent::Content };
             let scan = InputScan::new(&input, &self.rules.exclusions)?;
@@ -309,7 +315,8 @@ impl RecordedInputs {
         tracked.compare(scan);
 
         // The setup may have made the change itself. A program can update its own file after reading it, as Ansible
-        // does with its fact cache, and a path that a command only mentions can be an output.
+        // does with its fact cache, and a path that a command only mentions can be an output. A copy is not excused by
+        // a reported write, because the guest may have received the old content.
         let is_rewritten = input.extent != InputExtent::Copy
             && input.path.canonicalize().is_ok_and(|real_path| written.contains(&real_path));
         let may_be_output = tracked.source == InputSource::Mentioned || is_rewritten;

@@ -236,6 +236,7 @@ impl InputScan {
         let mut bytes = Vec::new();
         for entry in &self.entries {
             entry.append_attributes(&mut bytes);
+            // A directory's timestamps are left out. The paths of its entries already show what it contains.
             if let Some(file) = entry.metadata_if_data_counts() {
                 if !is_stamp_reliable(file, self.began) {
                     return None;
@@ -264,7 +265,8 @@ impl InputScan {
             files.insert(display_name(&entry.path), file_digest);
         }
 
-        // A directory lists its entries in no particular order, which must not affect the result.
+        // A directory lists its entries in no particular order, which must not affect the result. `files` is sorted,
+        // but cannot be used instead, because two long paths can be cut off to the same name.
         digests.sort_unstable();
         InputContent { digest: digest(digests.concat()), files }
     }

@@ -210,6 +210,7 @@ impl<'a> ShellParser<'a> {
             }
             "<" | "<>" => command.inputs.push(word),
             ">" | ">>" | ">|" => command.outputs.push(word),
+            // The command reads from a descriptor, and the parser does not know which file is behind it.
             "<&" => self.mark_unknown("a file descriptor"),
             // `<<<` and `>&` read no file.
             _ => {}
@@ -257,12 +258,14 @@ impl<'a> ShellParser<'a> {
                     }
                 }
                 '"' => self.parse_double_quoted(&mut word),
+                // Bash decodes escapes in this form of quote, including `\'`, so the parser may not even find its end.
                 '$' if self.rest.starts_with('\'') => self.mark_unknown("$'…'"),
                 '$' => self.parse_dollar(&mut word),
                 '`' => self.parse_backquoted(&mut word),
                 other => {
                     // A `[` by itself is not a wildcard, but the command `test`.
                     let begins_class = other == '[' && !self.is_at_end_of_word();
+                    // A wildcard selects files that the code does not name, so `is_computed` is not enough.
                     if begins_class || matches!(other, '*' | '?') {
                         self.mark_unknown("a wildcard");
                     }

@@ -30,6 +30,8 @@ impl SetupManifest {
         let doubts = self.doubts.unwrap_or_default();
 
         // If no later test run can reuse the snapshot, that is shown as a dependency on the test run itself.
+        // `unsettled` names a file that changed during the setup, and `outdated` one that changed after its code was
+        // loaded.
         if let Some(reason) = &doubts.single_run {
             add("run", "the test run", reason);
         } else if let Some(file) = self.unsettled.or(self.outdated) {
@@ -65,6 +67,7 @@ impl SetupManifest {
         for name in self.variables.keys() {
             add("variable", name, "");
         }
+        // What was known before the setup ran, such as its code and its VMs' image.
         for name in self.parts.keys() {
             add("value", name, "");
         }

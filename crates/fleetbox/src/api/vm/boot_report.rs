@@ -26,6 +26,7 @@ impl Vm {
     /// # }
     /// ```
     pub async fn boot_report(&self) -> Result<BootReport> {
+        // Only the fake backend, which boots nothing, lacks the capability `guest`.
         let can_query_guest =
             self.has_capability(|can| can.guest) && self.state().await? == State::Running;
         let times = if can_query_guest {
@@ -60,6 +61,7 @@ impl Vm {
         // kernel's start, it has not booted since it was restored, and the times describe the boot before the snapshot.
         let has_kernel_stage = stages.iter().any(|stage| stage.stage == Stage::Kernel);
         let restored = self.record().machine_id.is_some() && !has_kernel_stage;
+        // `cause` and `evidence` explain a failed boot, whereas this guest has answered a command.
         Ok(BootReport { stages, units, cause: None, evidence: None, restored })
     }
 }

@@ -75,6 +75,8 @@ pub(super) fn parse(text: &str) -> (Vec<BootStage>, Vec<BootUnit>) {
             stages.push(stage_at(*stage, began));
         }
 
+        // Both times are the unit's latest. If it has begun to start again since it was last active, it has no
+        // duration.
         if let Some(finished) = timestamp(block, "ActiveEnterTimestampMonotonic")
             && let Some(took) = finished.checked_sub(began)
             && !took.is_zero()

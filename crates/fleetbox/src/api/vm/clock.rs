@@ -49,7 +49,8 @@ impl Vm {
             )));
         }
         self.require_capability("change a guest's clock", |can| can.clock)?;
-        // The program reads the jump in seconds, so the input has the exponent `e-3`.
+        // The program first runs `BEFORE_JUMP`, which stops the time services and update timers. It reads the jump in
+        // seconds, so the input has the exponent `e-3`.
         self.python(&CLOCK)
             .prefer_agent()
             .args(["jump", &BEFORE_JUMP.code()])

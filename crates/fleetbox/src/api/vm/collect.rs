@@ -49,6 +49,7 @@ impl Vm {
             if !content.starts_with(PROFILE_MAGIC) {
                 return Err(rejected(format!("the guest's {name:?} is not a coverage profile")));
             }
+            // Profiles from different guests can have the same name, so each gets a random one.
             Ok(format!("{prefix}guest-{}.profraw", random::hex::<8>()?))
         };
 
@@ -140,13 +141,15 @@ impl Vm {
 
             let destination = choose_destination(name, &content)?;
             let path = host_dir.join(&destination);
+            // Under sudo, the file is written with the rights of the invoking user.
             user::as_invoking(|| replace_file(host_dir, destination.as_ref(), &content))
                 .flatten()
                 .map_err(|e| Error::io("write", &path, e))?;
             written.push(path);
         }
 
-        // The guest's files are only removed once all of them have arrived.
+        // The guest's files are removed, so that the next collection does not return them again. That waits until all
+        // have arrived, so an error loses none of them.
         if !names.is_empty() {
             guest_command("xargs").args(["-0", "rm", "-f"]).stdin_bytes(listing).run().await?;
         }

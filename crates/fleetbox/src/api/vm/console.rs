@@ -200,6 +200,8 @@ impl Console {
                 return Ok(false);
             }
 
+            // The log file does not show that the VM has stopped. That takes a separate request, which is not made at
+            // every poll.
             if last_state_check.elapsed() > STATE_CHECK_INTERVAL {
                 has_stopped = self.vm.state().await? == State::Stopped;
                 last_state_check = Instant::now();

@@ -111,6 +111,7 @@ impl IgnoredWatch {
         for (path, file_use) in &opened {
             let is_in_git = self.git_directory.as_ref().is_some_and(|git| path.starts_with(git));
             let is_source = sources.contains(path.as_path());
+            // Sources count anyway, and `note_history` has dealt with git's files.
             if is_in_git || is_source || !project.may_be_input(path, exclusions) {
                 continue;
             }
@@ -119,6 +120,8 @@ impl IgnoredWatch {
                 continue;
             }
 
+            // The file was read, and not read again after its last write, so the setup may have used its old content.
+            // Opening a file for writing need not change it, so the timestamp must confirm the write.
             if *file_use == FileUse::ReadThenWritten && changed_at(&file) >= self.began {
                 if !is_build_record(path) {
                     reads.changed.push(path.clone());

@@ -135,6 +135,7 @@ impl IndexUpdate<'_> {
 
     /// Reads a file if its metadata has changed, and decides whether the new content is a source or an output.
     fn refresh(&self, entry: &mut IndexedFile, file: &ListedFile, reader: &mut BoundedReader) {
+        // `git add` leaves a file's metadata alone, so the stamp must include whether git tracks it.
         let mut metadata = vec![u8::from(file.is_tracked)];
         append_stamp(&file.metadata, &mut metadata);
         let stamp = digest(metadata);
@@ -168,7 +169,8 @@ impl IndexUpdate<'_> {
         entry.source_without_tests = test_code::digest_without_tests(file).unwrap_or_default();
     }
 
-    /// Whether the file's new content can be put down to the running setup, and ignored.
+    /// Whether the file's new content can be put down to the running setup, and ignored. A file that git tracks is
+    /// always a source, whoever has written it.
     fn is_written_by_setup(&self, entry: &IndexedFile, file: &ListedFile) -> bool {
         if file.is_tracked {
             return false;
@@ -177,6 +179,7 @@ impl IndexUpdate<'_> {
         // file had no content from the user.
         let had_no_user_content = entry.source.is_empty() || entry.source == EMPTY;
         let is_scratch_file = had_no_user_content && self.outputs.written.contains(&file.path);
+        // A built file needs no such condition: its copy to a guest has made it an input of its own.
         is_scratch_file || self.outputs.built.contains(&file.path)
     }
 

@@ -98,6 +98,7 @@ impl ProjectListing<'_> {
     fn add(&mut self, directory: &Path, name: &[u8], is_tracked: bool) -> Result<(), TooManyFiles> {
         self.entries_left = self.entries_left.checked_sub(1).ok_or(TooManyFiles)?;
         let path = directory.join(OsStr::from_bytes(name));
+        // These filters only guess at what is generated. A file that the user has added to git always counts.
         if !is_tracked && (is_never_a_source(name) || self.is_skipped(&path)) {
             return Ok(());
         }

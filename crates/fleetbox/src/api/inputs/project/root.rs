@@ -44,7 +44,9 @@ pub(in crate::api) fn find_root(directory: &Path) -> Option<PathBuf> {
     }
 
     // There is no repository, or it ignores this directory, which is then not part of it. In the second case, the
-    // search for build files must stay below the repository's root.
+    // search for build files must stay below the repository's root. The outermost one wins, because an inner one may
+    // belong to just a part of the build, such as a workspace member. A root that is too wide only costs reruns,
+    // whereas one that is too narrow misses inputs.
     let mut outermost_build = None;
     for candidate in candidates {
         if Some(candidate) == repository {

@@ -50,6 +50,8 @@ impl ProjectRuns {
     /// Extends the stored period of the current run, so that it lasts at least from `began` until now.
     pub(super) fn extend_current(project_id: &str, began: SystemTime, reports: &[PathBuf]) {
         let memo_name = format!("{project_id}-runs");
+        // All runs share one record, a *memo* in the local state directory. Without the lock, tests that run in
+        // parallel would overwrite each other's updates.
         let _lock = Engine::lock_own_setup_memo(&memo_name);
         let mut periods = Self::load(project_id).periods;
         let mut current = RunPeriod {
@@ -79,7 +81,8 @@ impl ProjectRuns {
         self.periods.iter().flat_map(|period| &period.reports).map(PathBuf::from)
     }
 
-    /// Extends each run that still has a running test until now. The stored periods are not changed.
+    /// Extends each run that still has a running test until now. A stored period only reaches the last time that a test
+    /// began or ended, so it misses what a running test has written since. The stored periods are not changed.
     pub(super) fn include_running(&mut self) {
         for period in &mut self.periods {
             if Engine::is_own_setup_memo_shared(&running_marker(&self.project_id, &period.run)) {

@@ -70,6 +70,7 @@ pub(super) fn digest_without_tests(file: &ListedFile) -> Option<String> {
 }
 
 /// Removes everything from a test attribute to the end of its function. Returns `None` if the text is not valid Rust.
+/// The rest of a test module stays, because a setup and its helpers may be defined there.
 fn without_rust_tests(text: &str) -> Option<String> {
     let mut kept = String::new();
     let mut rest = text;

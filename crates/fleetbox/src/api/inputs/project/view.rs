@@ -108,6 +108,7 @@ impl ProjectScan {
         let id = project_id(&self.root);
         let mut runs = ProjectRuns::load(&id);
         runs.include_running();
+        // The project's *index* caches each file's digest between test runs, and tells sources from the tests' outputs.
         let update = IndexUpdate {
             root: &self.root,
             files: &self.files,
@@ -125,6 +126,7 @@ impl ProjectScan {
                 !entry.source_without_tests.is_empty() && self.tests.may_be_in(&file.path);
             let source_digest = if has_tests { entry.source_without_tests } else { entry.source };
 
+            // The index has no source digest for a file whose only content came from a test or setup.
             let is_output = source_digest.is_empty();
             let is_test_module = source_digest == test_code::ONLY_TESTS;
             let is_excluded = exclusions.has_patterns() && exclusions.excludes_path(&file.path);
@@ -136,7 +138,8 @@ impl ProjectScan {
         InputContent::from_files(files)
     }
 
-    /// Whether the file with this display name is untracked, and was last changed during a test run.
+    /// Whether the file with this display name is untracked, and was last changed during a test run. This only decides
+    /// whether a message suggests ignoring the file.
     pub(in crate::api) fn may_be_output(&self, name: &str) -> bool {
         let path = std::path::absolute(name).unwrap_or_default();
         let untracked = self.files.iter().find(|file| !file.is_tracked && file.path == path);

@@ -29,8 +29,8 @@ impl VmBuilder {
         Self { via: self.via.or(via), ..self }
     }
 
-    /// Declares that the snapshot to restore is known to accept SSH logins. The restore then skips its own login, and
-    /// only waits for the agent.
+    /// Declares that the snapshot to restore is known to accept SSH logins, because a login was tried just before it
+    /// was saved. The restore then skips its own login, and only waits for the agent.
     pub(crate) fn trusting_login(self) -> Self {
         Self { trusts_login: true, ..self }
     }

@@ -31,7 +31,8 @@ impl VmBuilder {
     }
 }
 
-/// Fails the start instead of emulating the guest or switching to another backend.
+/// Fails the start instead of emulating the guest or switching to another backend. `allow_emulation(false)` still
+/// permits the switch. This is for `fleetbox doctor`, and is not a method, so that it stays out of the public API.
 pub fn without_fallback(mut builder: VmBuilder) -> VmBuilder {
     builder.choice.fallback = Fallback::Never;
     builder

@@ -115,6 +115,7 @@ impl VmBuilder {
 /// Whether the path given to [`VmBuilder::kernel`] should also provide the modules drive, because it comes with modules
 /// or a kernel configuration for the guest.
 pub(super) fn brings_guest_files(kernel: &Path) -> bool {
+    // Building the modules writes `modules.order` into a build tree.
     let has_modules = is_package(kernel) || kernel.join("modules.order").exists();
     if has_modules {
         return true;
@@ -127,6 +128,7 @@ pub(super) fn brings_guest_files(kernel: &Path) -> bool {
         return false;
     }
     let read = || io::read_to_string(File::open(&config_path)?.take(CONFIG_BYTES_MAX));
+    // Under sudo, the file is read with the rights of the invoking user.
     let Ok(config) = user::as_invoking(read).flatten() else { return false };
     BOOT_DRIVERS.iter().all(|driver| config.contains(&format!("CONFIG_{driver}=y\n")))
 }

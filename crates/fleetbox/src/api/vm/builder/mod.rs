@@ -359,14 +359,16 @@ impl VmBuilder {
     pub async fn start(self) -> Result<Vm> {
         let request = self.request()?;
         // With several hosts, the start must go to the one that already has this VM or its cluster, if any does. The
-        // empty list means that the host need meet no further requirements.
+        // cluster is guessed from the name: `web` for `web-1`. The empty list means that the host need meet no further
+        // requirements.
         let names = [request.name.likely_cluster(), request.name.clone()];
         let engine = self.hosts()?.place(&names, std::slice::from_ref(&request), &[]).await?;
 
         let Some(payload) = self.payload.clone() else {
             return self.launch(&engine, request).await;
         };
-        // A payload starts a group of VMs, which here has one member.
+        // A payload starts a group of VMs, which here has one member. The payload starts it from its builder, which is
+        // therefore restricted to the host that was just chosen.
         let members = [self.on(&engine)];
         let mut vms = payload.start(&engine, &StartGroup::Alone, &members).await?;
         vms.pop().ok_or_else(|| Error::new(ErrorKind::Internal, "the start returned no VM"))

@@ -1,7 +1,9 @@
 //! The [`VmBuilder`] options for networking: extra NICs, access to and from the host, outbound traffic, proxies and
 //! trusted certificates.
 //!
-//! The setters only store their values. The start validates them.
+//! The setters only store their values. The start validates them. Most go through `add_option` into the VM's stored
+//! configuration. `network_kind` and `host_routable` only apply to one start, and the files of `ca_certificate` are not
+//! read until then, so these three are plain fields of the builder.
 
 use std::path::PathBuf;
 
@@ -37,7 +39,7 @@ impl VmBuilder {
     /// ```
     pub fn host_port(self, port: u16) -> Self {
         self.add_option("host_ports", move |spec| {
-            // Keep the list sorted and free of duplicates.
+            // The list is kept sorted and free of duplicates, so the same ports always give the same configuration.
             if let Err(index) = spec.host_ports.binary_search(&port) {
                 spec.host_ports.insert(index, port);
             }

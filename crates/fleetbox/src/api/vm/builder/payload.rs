@@ -14,7 +14,8 @@ use crate::base::error::Result;
 use crate::engine::Engine;
 use crate::model::spec::Name;
 
-/// Whether the caller is starting a single VM or a cluster.
+/// Whether the caller is starting a single VM or a cluster. `boots_at_once` limits how many members boot concurrently,
+/// and `None` leaves that to the host.
 pub(crate) enum StartGroup {
     Alone,
     Cluster { name: Name, boots_at_once: Option<usize> },
@@ -33,7 +34,8 @@ pub(crate) trait Payload: Any + Debug + Send + Sync {
 }
 
 impl VmBuilder {
-    /// Sets the payload. This also makes the start warm, unless the caller has already chosen how the VM starts.
+    /// Sets the payload. This also makes the start *warm*, so that it restores a cached snapshot instead of booting,
+    /// unless the caller has already chosen how the VM starts.
     pub(crate) fn with_payload(self, payload: impl Payload) -> Self {
         let builder = Self { payload: Some(std::sync::Arc::new(payload)), ..self };
         if builder.is_origin_chosen { builder } else { builder.warm(true) }

@@ -49,6 +49,11 @@ impl VmBuilder {
     }
 
     /// Turns the options into a request. Of the options, only the name and the links in paths are checked here.
+    ///
+    /// The request describes the VM in three ways. `spec` is its whole configuration, including defaults and what it
+    /// inherits from a snapshot. `given` has the keys of the settings that the caller chose, so that the engine can
+    /// report those that an existing VM does not match. `named` has only the caller's own values, and limits which
+    /// files may be uploaded.
     pub(crate) fn request(&self) -> Result<StartRequest> {
         let name = Name::new(&self.name)?;
         let mut spec = self.apply_options(self.base_spec()?);
@@ -62,7 +67,8 @@ impl VmBuilder {
         }
 
         // A kernel package or build tree also provides the modules, unless the caller has named others. Start over as
-        // if the caller had passed it to `modules` too. The spec then has modules, so this recurses only once.
+        // if the caller had passed it to `modules` too. The spec then has modules, so this recurses only once. A kernel
+        // that is inherited from a snapshot is not in `given`, and keeps the modules that were saved with it.
         if let Some(kernel) = &spec.kernel.file
             && brings_guest_files(kernel)
             && spec.modules().is_none()
@@ -84,6 +90,8 @@ impl VmBuilder {
             }
         }
 
+        // This reference came from the engine and not from the caller. It is set here and not as an option, so it stays
+        // out of `caller_spec` below, and is never uploaded as a file.
         if let Some(image) = &self.engine_image {
             spec.image = image.for_request();
             given.insert("image".to_owned());
