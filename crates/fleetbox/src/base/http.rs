@@ -112,6 +112,7 @@ impl<S: AsyncRead + Unpin> HttpResponse<S> {
 
     /// Reads the body. A body longer than `bytes_max` is an error.
     pub(crate) async fn body(mut self, bytes_max: usize) -> io::Result<Vec<u8>> {
+        // Any other state means that the response has no body.
         let Some(RecvResponseResult::RecvBody(mut call)) = self.call.proceed() else {
             return Ok(Vec::new());
         };
@@ -142,6 +143,8 @@ impl<S: AsyncRead + Unpin> HttpResponse<S> {
                 ));
             }
 
+            // Only read when the parser is stuck. `unread` may already contain the rest of the body, and a read would
+            // then wait for data that never comes.
             let needs_input = consumed == 0 && produced == 0;
             if needs_input && self.stream.read_buf(&mut self.unread).await? == 0 {
                 return if ends_with_connection {

@@ -28,6 +28,7 @@ pub(crate) fn name_part(function_path: &str, bytes_max: usize) -> String {
     }
 
     name.truncate(bytes_max);
+    // The function's name may have no ASCII letter or digit, but a VM's name cannot be empty.
     if name.is_empty() {
         return "test".to_owned();
     }
@@ -63,6 +64,7 @@ pub(crate) fn decoded(bytes: &[u8]) -> Result<String, usize> {
         [0xfe, 0xff, ..] if bytes.len().is_multiple_of(2) => {
             decode_utf16(bytes, u16::from_be_bytes)
         }
+        // This includes UTF-16 with an odd length, which fails at line 1 because its mark is not valid UTF-8.
         _ => decode_utf8(bytes),
     }
 }

@@ -25,8 +25,8 @@ pub(crate) const CLOCK_ANSWER: Duration = Duration::from_secs(30);
 pub(crate) const REBOOT: Duration = Duration::from_mins(10);
 /// The delay between checks of whether a guest has rebooted.
 pub(crate) const REBOOT_POLL: Backoff = Backoff::from_millis(50, 250);
-/// How long a new holder waits for its one-time token. The token is written before the holder starts, so it is normally
-/// available at once.
+/// How long a new holder waits for the one-time token that confirms that it was started as a holder on purpose. The
+/// token is written before the holder starts, so it is normally available at once.
 pub(crate) const HOLDER_TOKEN: Duration = Duration::from_secs(5);
 /// How long a peer may take to send its request after connecting to the holder, before it is disconnected.
 pub(crate) const HOLDER_REQUEST: Duration = Duration::from_secs(10);
@@ -68,7 +68,7 @@ pub(crate) const VMM_EXIT_NOTICE: Duration = Duration::from_secs(1);
 /// How long the guest's side of a copy may take to exit after the end of the archive. An emulated guest under load is
 /// slow.
 pub(crate) const COPY_END: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 30 });
-/// The delay between checks of a wait condition that is tested from outside the guest.
+/// The delay between the host's checks of a wait condition.
 pub(crate) const CONDITION_POLL: Backoff = Backoff::from_millis(20, 500);
 /// How long connecting to a guest's port may take. ARP gives up on an absent guest after about 3 s, but a filtered port
 /// takes longer.

@@ -49,7 +49,8 @@ impl Cancel {
     }
 
     /// Blocks until `ended` is set or `limit` has passed, whatever the state of the flag. Returns whether `ended` is
-    /// set.
+    /// set. The watchdog of [`Cancel::raised_before`] uses this after the flag has been raised, to give the child time
+    /// to exit before it is killed.
     pub(crate) fn ended_within(&self, ended: &AtomicBool, limit: Duration) -> bool {
         let guard = unpoisoned(&self.mutex);
         let _guard = recovered(

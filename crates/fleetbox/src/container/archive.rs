@@ -146,6 +146,7 @@ fn uncompressed(mut file: File, cancel: &Cancel) -> Result<File> {
     if compression == TarCompression::None {
         return Ok(file);
     }
+    // An archive that exceeds the limit is cut off there, and then rejected as truncated.
     let mut decoder = compression.decoder(file)?.take(UNPACKED_BYTES_MAX);
     let mut copy = temporary_file()?;
     let mut chunk = vec![0; CHUNK_BYTES];
@@ -210,7 +211,7 @@ impl<'a> ArchiveMembers<'a> {
         Ok(members)
     }
 
-    /// Looks up a member, following at most one link.
+    /// Looks up a member. It follows at most one link, so that a cycle of links cannot make it loop.
     fn find(&self, name: &str) -> Result<ArchiveSlice> {
         let path = normalized(Path::new(name));
         let resolved = self.links.get(&path).unwrap_or(&path);
@@ -267,6 +268,7 @@ impl<'a> ArchiveMembers<'a> {
 fn entries_for_platform(index: &Value, arch: Arch) -> Vec<&Value> {
     let fits = |entry: &&Value| {
         let platform = &entry["platform"];
+        // An entry need not name a platform. The caller later checks the one in the image's configuration.
         platform.is_null()
             || (platform["architecture"] == arch.debian() && platform["os"] == "linux")
     };

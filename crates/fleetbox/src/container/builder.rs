@@ -21,6 +21,8 @@ impl Payload for Container {
         group: &'a StartGroup,
         members: &'a [VmBuilder],
     ) -> BoxFuture<'a, Result<Vec<Vm>>> {
+        // One payload starts the whole group. `self` is unused because `launch` reads each member's own container from
+        // its builder.
         launch::start(engine, group, members)
     }
 }

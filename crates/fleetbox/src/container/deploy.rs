@@ -65,7 +65,8 @@ enum ContainerPhase {
     Ready,
 }
 
-/// The state shared by the VMs that start together. Both maps are keyed by VM label.
+/// The state shared by the VMs that start together. Both maps are keyed by VM label, the short name by which services
+/// refer to each other.
 struct Deployment {
     addresses: BTreeMap<String, IpAddr>,
     phases: BTreeMap<String, watch::Sender<ContainerPhase>>,
@@ -92,7 +93,8 @@ pub(super) async fn deploy(vms: &[Vm], containers: &[Option<ResolvedContainer>])
     }
     try_join_all(starts).await?;
 
-    // One container may have exited while another was still starting, so check them all again.
+    // One container may have exited while another was still starting, so check them all again. A single container has
+    // only just been checked.
     if container_vms.len() > 1 {
         for (vm, container) in &container_vms {
             await_health(vm, &container.spec, &container.image.description)
@@ -121,8 +123,10 @@ impl Deployment {
             // The digest is written last, so that an interrupted installation is repeated.
             load::write_stamp(vm, "digest", &digest).await?;
         } else if installed_digest == digest {
+            // The VM is from an earlier start, and already has this container.
             install::note_changed_copies(vm, &container.spec, &container.progress).await?;
         } else {
+            // A VM keeps the container that it was created with. Nothing is replaced in place.
             let error = Error::new(
                 ErrorKind::Conflict,
                 "the VM already has another image or other settings",
@@ -132,6 +136,7 @@ impl Deployment {
         }
 
         for dependency in &container.spec.service.depends_on {
+            // A dependency that is not part of this start has no phase to wait for.
             let Some(phase) = self.phases.get(dependency.label.as_str()) else { continue };
             let needed = match dependency.condition {
                 DependsCondition::Started => ContainerPhase::Started,

@@ -1,7 +1,7 @@
 //! The public host checks behind `fleetbox doctor`.
 //!
-//! The engine performs most of them, but it knows nothing about containers. The entry points are therefore in this
-//! layer, which appends the check for container tools on the caller's host.
+//! The engine, which manages a host's VMs, performs most of them, but it knows nothing about containers. The entry
+//! points are therefore in this layer, which appends the check for container tools on the caller's host.
 
 use crate::api::host::Host;
 use crate::model::check::{Check, Verdict};
@@ -28,6 +28,7 @@ impl Host {
 pub async fn check() -> Vec<Check> {
     match Host::from_env() {
         Ok(host) => host.check().await,
+        // Settings that select no usable host are a result too, so they become a failed check.
         Err(e) => vec![Check::of("state", Verdict::Missing, Err(e))],
     }
 }

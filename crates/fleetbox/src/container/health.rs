@@ -100,7 +100,9 @@ pub(super) async fn confirm_health(
     tokio::time::sleep(pause.min(INTERVAL_MAX)).await;
 
     // In an emulated guest, the temporary server can outlast many intervals. So keep waiting while the guest reports
-    // that the container is initializing: its main process is still a script, and none of its exposed ports is open.
+    // that the container is initializing: its main process is still a script, and none of its exposed ports is open. A
+    // healthy container can look like that for ever, so reaching the time limit is no error, and the health check then
+    // decides.
     let time_limit = start_period.max(INITIALIZATION_TIME_MAX).min(start_timeout(spec, image));
     let mut backoff = timeouts::CONDITION_POLL;
     while began.elapsed() < time_limit

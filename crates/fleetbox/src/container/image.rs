@@ -32,7 +32,9 @@ const LAYERS_MAX: usize = 127;
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 
 /// An image's layers and default settings. This identifies the image instead of its ID, which differs between tools and
-/// archive formats. Its `Debug` output is part of a cache key.
+/// archive formats. Its `Debug` output is part of a cache key. Its JSON is part of the digest by which an existing VM
+/// recognizes its container, and must stay the same across releases. That is why some fields, here and in the nested
+/// types, are not serialized.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct ImageDescription {
     #[serde(skip)]
@@ -178,6 +180,7 @@ impl ContainerImage {
             let description = archive.description.clone();
             Self { reference, description, arch, tool: None, archive: archive.into() }
         } else {
+            // A built image only exists in the local store of the tool that Compose used.
             let tool = if is_built {
                 ImageTool::for_built_images().await?
             } else {
@@ -208,7 +211,7 @@ impl ContainerImage {
     }
 
     /// Reads the health check from the exported image. An export is slow and an ID always refers to the same image, so
-    /// the result is cached in the state directory.
+    /// the result is cached in a *memo*, a small JSON file in the caller's state directory.
     async fn stored_health_check(
         &self,
         id: &str,
@@ -224,6 +227,7 @@ impl ContainerImage {
         let check = self.archive(progress).await?.description.defaults.healthcheck.clone();
         // An image without a check is cached too, as `null`.
         let memo = check.as_ref().map_or_default(ImageHealthCheck::to_full_json);
+        // Without the memo, the next start only has to export the image again.
         if let Err(e) = Engine::write_own_setup_memo(&memo_name, &memo) {
             log::info!("{}", e.report());
         }

@@ -20,7 +20,7 @@ use crate::guest::container;
 use crate::ssh::copy::{self, CopyPlacement, GuestUser};
 
 pub(super) struct GuestScript {
-    /// A relative path starts in the container's directory.
+    /// A relative path starts in `CONTAINER_DIR`, where the guest keeps the container's files.
     path: &'static str,
     pub text: &'static str,
 }
@@ -33,11 +33,13 @@ pub(super) const GUEST_SCRIPTS: [GuestScript; 4] = [
 ];
 pub(super) const UNIT: &str = container::UNIT.text;
 const UNIT_PATH: &str = "/etc/systemd/system/fleetbox-container.service";
-/// The name of a stamp, a small file in the guest's container directory. It has the digest of each copied path.
+/// The name of a stamp, a small file in `CONTAINER_DIR`. It has the digest of each copied path.
 const COPIES_STAMP: &str = "copies";
 
 pub(super) async fn install(vm: &Vm, settings: &GuestSettings<'_>) -> Result<()> {
     // The files travel on standard input, because a secret in an argument would appear in the guest's journal.
+    // `mount_root` then combines the layers into the container's root directory, from which `fill_mounts` copies the
+    // volumes' first contents.
     let unpack = format!(
         "mkdir -p -m 700 {CONTAINER_DIR}/secrets && tar -xpC / --numeric-owner --no-overwrite-dir && sh {CONTROL_SCRIPT} mount_root"
     );
@@ -65,6 +67,7 @@ pub(super) async fn note_changed_copies(
         let state = match digests.next() {
             Some(old) if old == copy_digest(path)? => continue,
             Some(_) => "has changed",
+            // An earlier release installed the container, and wrote no such stamp.
             None => "may have changed",
         };
         progress.note(format!(
@@ -165,6 +168,7 @@ fn paths_by_owner(host: &Path, guest: &Path) -> Result<BTreeMap<String, Vec<u8>>
             }
         }
     }
+    // The copy already belongs to root.
     owners.remove("0:0");
     Ok(owners)
 }

@@ -12,7 +12,7 @@
 //! cannot use the running snapshot are started first, and `deploy` then sets up their containers.
 //!
 //! The *golden snapshot* is a plain VM saved after its first boot. A *fork* is a VM restored from a snapshot, and a
-//! *warm* start is one that may use forks instead of booting.
+//! *warm* start is one that may use forks instead of booting. A *member* is the builder of one VM in the start.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -69,16 +69,19 @@ pub(crate) fn start<'a>(
     })
 }
 
-/// Adds the containers to the cache identity of a test's setup, so that the setup runs again when they change.
+/// Adds the containers to the cache identity of a test's setup (its cached preparation), so that the setup runs again
+/// when they change.
 pub(crate) async fn add_to_identity(
     members: &[VmBuilder],
     identity: &mut SetupIdentity,
 ) -> Result<()> {
+    // `false` means "not a cluster". It only affects the host name of a VM without a label.
     describe_containers(&resolve(members, false).await?, identity)
 }
 
-/// Adds the containers to the identity of a cached snapshot. Containers with other settings get a separate snapshot,
-/// while a change to an image's contents or to a copied file makes the existing snapshot stale.
+/// Adds the containers to the identity of a cached snapshot. Containers with other settings (`variant`) get a separate
+/// snapshot, while a change to an image's contents (`parts`) or to a copied file (`copies`) makes the existing snapshot
+/// stale.
 fn describe_containers(
     containers: &[Option<ResolvedContainer>],
     identity: &mut SetupIdentity,
@@ -125,6 +128,8 @@ impl ContainerLaunch<'_> {
     async fn run(&self) -> Result<Vec<Vm>> {
         self.report_writable_bind_mounts();
 
+        // A new member has no VM yet. A cacheable one is new and may also be forked from a snapshot. An existing VM
+        // never is, because it must keep its own disk.
         let mut is_new = Vec::new();
         let mut is_cacheable = Vec::new();
         for member in self.members {
@@ -201,6 +206,8 @@ impl ContainerLaunch<'_> {
     async fn can_use_snapshots(&self, member: &VmBuilder) -> Result<bool> {
         let request = member.clone().needs(Capability::Snapshot).request()?;
         let spec = &request.spec;
+        // With `keep_failed`, the caller wants to inspect a failed boot, which must then happen in its own VM and not
+        // in a temporary one.
         if request.origin != Origin::Warm
             || request.keep_failed
             || spec.unsavable(spec.disks.iter()).is_some()
@@ -228,6 +235,8 @@ impl ContainerLaunch<'_> {
         let mut members = Vec::new();
         for (index, member) in self.members.iter().enumerate() {
             let request = member.request()?;
+            // The temporary VM has a random name. It gets the real member's label (its short name), because the
+            // services find their peers and dependencies by label.
             let label = match &self.containers[index] {
                 Some(container) => Name::new(&container.hostname)?,
                 None => request.label.unwrap_or(request.name),
@@ -313,6 +322,8 @@ impl ContainerLaunch<'_> {
         make: BoxFuture<'_, Result<Vec<Vm>>>,
     ) -> Result<Snapshot> {
         let key = SetupKey::of(identity, members, self.engine).await?;
+        // Look once without the lock, so that starts with a current snapshot do not wait for each other. `None` means
+        // that no snapshot is known to be damaged.
         if let SetupLookup::Current(snapshot) = key.look_up(None)? {
             return Ok(*snapshot);
         }

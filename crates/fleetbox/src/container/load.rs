@@ -83,6 +83,7 @@ pub(super) async fn load(vm: &Vm, image: &ContainerImage, progress: &ProgressSin
         return Ok(());
     }
 
+    // Exporting the image on the host and installing podman in the guest are both slow, so they overlap.
     let (archive, ()) = tokio::try_join!(image.archive(progress), prepare_guest(vm, progress))?;
     progress.begin(Stage::ContainerLoad);
     let Ok(transferred) =
@@ -148,6 +149,7 @@ async fn transfer(vm: &Vm, archive: &Arc<ImageArchive>, progress: &ProgressSink)
 
     let send_layers = async {
         let port = read_port(&mut receiver).await?;
+        // The receiver numbers the layers in the order of their connections, so they are sent one at a time.
         for index in 0..archive.layers.len() {
             send_layer(vm, port, &token, archive, index, progress).await?;
         }
@@ -182,7 +184,8 @@ async fn send_layer(
     };
     connection.write_all(token.as_bytes()).await?;
 
-    // Decompressing and hashing would block the runtime, so a worker thread does that and passes on the chunks.
+    // Decompressing and hashing would block the runtime, so a worker thread does that and passes on the chunks. It
+    // needs no cancel flag, because its next send fails once this future is dropped.
     let (sender, mut chunks) = mpsc::channel::<Vec<u8>>(CHUNKS_QUEUED);
     let write = async move {
         while let Some(chunk) = chunks.recv().await {
@@ -251,6 +254,8 @@ fn read_layer(
         progress.advance(Stage::ContainerLoad, done_bytes.get(), Some(total_bytes));
     }
 
+    // The layer is read only once, so the guest already has it by now. After an error no stamp is written, and the next
+    // load removes the layers.
     let digest = format!("sha256:{}", hex(&hash.finalize()));
     if digest != archive.description.layer_digests[index] {
         return Err(damaged(&format!("layer {} does not match its digest", index + 1)));

@@ -39,8 +39,8 @@ use crate::model::spec::absolute;
 
 /// A container for a VM to run, passed to [`VmBuilder::container`](crate::VmBuilder::container).
 ///
-/// The container uses the VM's network, so its ports are the VM's ports. It starts again after a reboot or a power
-/// cut. If it exits, the [health check](crate::Vm::health) reports that, and a test fails.
+/// The container uses the VM's network, so its ports are the VM's ports. It starts again after a reboot or a power cut.
+/// If it exits, the VM's [health check](crate::Vm::health) reports that, and a test fails.
 ///
 /// ```no_run
 /// # async fn example() -> fleetbox::Result<()> {

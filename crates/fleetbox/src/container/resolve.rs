@@ -24,6 +24,7 @@ pub(super) async fn resolve(
         let Some(container) = member.container_spec() else { continue };
         let spec = &container.0;
         spec.check().map_err(|e| cannot_start(spec, e))?;
+        // A lean VM boots without systemd. If the request itself is invalid, `resolve_one` reports that.
         if member.request().is_ok_and(|request| request.spec.kernel.lean) {
             let error =
                 Error::refused("a lean VM has no systemd to run a container", "leave out `lean`");
@@ -43,6 +44,7 @@ pub(super) async fn resolve(
         }
     }
 
+    // One at a time, so that a later container can reuse the image of an earlier one.
     let mut containers: Vec<Option<ResolvedContainer>> = Vec::new();
     for member in members {
         let Some(container) = member.container_spec() else {
@@ -69,7 +71,8 @@ async fn resolve_one(
     let arch = request.spec.arch;
     let is_built = built_images.iter().any(|image| tool::is_same_image(image, &spec.image));
 
-    // Containers with the same image share it, so that it is only inspected and exported once.
+    // Containers with the same image share it, so that it is only inspected and exported once. A service that must
+    // always pull looks its image up again, because the earlier one may not have pulled it.
     let mut known_images = earlier.iter().flatten().map(|container| &container.image);
     let image = match known_images.find(|image| image.reference == spec.image && image.arch == arch)
     {
@@ -99,6 +102,7 @@ fn check_dependencies(containers: &[Option<ResolvedContainer>]) -> Result<()> {
     let all = || containers.iter().flatten();
     for container in all() {
         for dependency in &container.spec.service.depends_on {
+            // Only Compose services have dependencies, and a service's `hostname` here is its VM's label.
             let Some(other) = all().find(|other| other.hostname == dependency.label.as_str())
             else {
                 continue;

@@ -2,7 +2,8 @@
 //! shell variables with podman's arguments, `containers.conf`, and options for the systemd unit. Nothing here does I/O.
 //!
 //! podman runs the unpacked layers with `--rootfs`, so it never sees the image's configuration, and every default must
-//! be passed explicitly. Where podman and Docker behave differently, these settings select Docker's behavior.
+//! be passed explicitly. Where podman and Docker behave differently, these settings select Docker's behavior. A
+//! container's *peers* are the services of its Compose file, including its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,6 +20,7 @@ use crate::ssh::shell_word;
 /// The lower bound for the timeout of one health check. The configured timeout assumes native speed, but `podman exec`
 /// alone takes seconds in an emulated guest.
 const HEALTH_TIMEOUT_MIN: Duration = Duration::from_mins(1);
+/// The upper bound. The command that runs the check in the guest is itself limited to five minutes.
 const HEALTH_TIMEOUT_MAX: Duration = Duration::from_mins(4);
 
 /// systemd's default time for a unit to stop.
@@ -105,6 +107,7 @@ pub(super) fn health_check_command(spec: &ContainerSpec, image: &ImageDescriptio
             command.push(words.join(" "));
             command
         }
+        // `NONE` turns the check off.
         _ => Vec::new(),
     }
 }
@@ -141,6 +144,8 @@ impl GuestSettings<'_> {
         for (index, mount) in mounts.into_iter().enumerate() {
             let path = match &mount.source {
                 MountSource::Volume(name) => format!("{VOLUMES_DIR}/{name}"),
+                // A crash test puts `VOLUMES_DIR` on the disk whose writes it records. A read-only mount has no writes
+                // to record.
                 _ if mount.is_read_only => format!("{CONTAINER_DIR}/read-only/{index}"),
                 // This cannot collide with a named volume, because no name starts with an underscore.
                 _ => format!("{VOLUMES_DIR}/_{index}"),
@@ -163,8 +168,9 @@ impl GuestSettings<'_> {
         sysctls.extend_from_slice(&service.network_sysctls);
 
         // The container shares the VM's network, so its health check could succeed against one of the VM's daemons. The
-        // guest therefore hides any daemon on a port that the container expects to own. Those are the exposed ports,
-        // and any number in the health check that could be a port.
+        // guest therefore refuses the container's connections to any daemon on `own_ports`, the ports that the
+        // container expects to own. Those are the exposed ports, and any number in the health check that could be a
+        // port.
         let health_check = health_check_command(self.spec, self.image);
         let exposed_ports: Vec<_> =
             self.image.exposed_tcp_ports().map(|port| port.to_string()).collect();
@@ -186,6 +192,7 @@ impl GuestSettings<'_> {
             ("address", self.address.to_string()),
             ("peer_addresses", peer_addresses.join(" ")),
             ("service_names", self.service_names()),
+            // While none of these is open, an entrypoint script counts as still initializing.
             ("exposed_ports", exposed_ports.join(" ")),
             ("own_ports", own_ports.join(" ")),
             ("tmpfs_mounts", shell_list(&self.tmpfs_mounts())),
@@ -209,9 +216,8 @@ impl GuestSettings<'_> {
         let mut names: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
         for peer in &self.spec.service.peers {
             if peer.names.is_empty() {
-                // A peer is a service of the same Compose file. One that shares no network with this service has no
-                // names, and must not resolve. List its label without addresses, because the cluster's DNS server would
-                // otherwise answer for it.
+                // A peer that shares no network with this service has no names, and must not resolve. List its label
+                // without addresses, because the cluster's DNS server would otherwise answer for it.
                 names.entry(peer.label.to_string()).or_default();
                 continue;
             }
@@ -322,6 +328,7 @@ impl GuestSettings<'_> {
 
         for PlacedMount { mount, path } in self.mounts() {
             let access = if mount.is_read_only { "ro" } else { "rw" };
+            // The guest adds each tmpfs from `tmpfs_mounts`, because its default mode depends on the unpacked image.
             if !matches!(mount.source, MountSource::Tmpfs) {
                 words.push(format!("--volume={path}:{}:{access}", mount.target));
             }

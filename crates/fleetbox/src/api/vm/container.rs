@@ -103,7 +103,8 @@ impl VmContainer {
         self.control_with_transcript("start").await
     }
 
-    /// Runs an action of the control script, and records it in the test's transcript.
+    /// Runs an action of the control script, and records it in the transcript, the list of operations that a failed
+    /// test shows.
     async fn control_with_transcript(&self, action: &str) -> Result<()> {
         let transcript_entry = self.vm.session().note(&format!("{action} the container"));
         let outcome = self.control(&[action]).await.map(drop);
@@ -133,6 +134,8 @@ impl VmContainer {
         let wrapper = format!(r#"[ -e "$0" ] || exit {EXIT_NO_CONTAINER}; exec sh "$0" "$@""#);
         let mut command = self.vm.command("sh");
         command.args(["-c", &wrapper, CONTROL_SCRIPT]).args(args);
+        // Going through the guest agent works even if the test has broken SSH. `for_fleetbox` keeps the command out of
+        // the transcript.
         command.sudo().prefer_agent().for_fleetbox();
 
         let output = command.timeout(CONTROL_TIMEOUT).output().await?;
@@ -158,7 +161,7 @@ impl VmContainer {
             Some(earlier) => format!("{earlier}\n{log_section}"),
             None => log_section,
         };
-        // A container may log its Compose secrets.
+        // A container may log its Compose secrets. Mask them before truncating, since half a secret would not match.
         let detail = secrets::redacted(&detail);
         error.detail(format!("{detail:.8000}"))
     }

@@ -1,7 +1,8 @@
 //! Copies files between the host and a VM.
 //!
 //! The public methods differ only in their limits and in how they treat the destination, so all of them call
-//! [`copy_in`] or [`copy_out`]. `ssh/copy/` does the transfer, and checks what the guest sends.
+//! [`copy_in`] or [`copy_out`]. Those also let the CLI copy as root, whereas `GuestUser::Own` is the login user.
+//! `ssh/copy/` does the transfer, and checks what the guest sends.
 
 use std::path::Path;
 
@@ -88,8 +89,8 @@ impl Vm {
     }
 }
 
-/// Implements all variants of [`Vm::copy_to`], and those of the CLI. During a setup, the source is recorded as an
-/// input, so that a change to it invalidates the setup's snapshot.
+/// Implements all variants of [`Vm::copy_to`], and those of the CLI. During a setup (a test's preparation, which is
+/// cached as a snapshot), the source is recorded as an input, so that a change to it invalidates that snapshot.
 pub async fn copy_in(
     vm: &Vm,
     host: &Path,

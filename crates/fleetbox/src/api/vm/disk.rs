@@ -2,7 +2,7 @@
 //!
 //! An *impairment* is a set of limits and errors for one disk. This file validates it and sends it to the holder (the
 //! process that runs the VM), whose backend applies it. Filling a disk needs no backend: a script in the guest
-//! allocates a large file.
+//! allocates a large file. A *durable* disk is one that loses its unflushed writes in a power cut.
 
 use std::path::Path;
 use std::time::Duration;
@@ -66,6 +66,7 @@ impl VmDisk {
         if self.name == ROOT {
             return Ok("/dev/vda".to_owned());
         }
+        // `now` blocks on the future, because this method is not async.
         let placed = now(self.vm.placed_disk(&self.name))?;
         Ok(placed.disk.guest_path())
     }
@@ -149,6 +150,7 @@ impl VmDisk {
     /// # }
     /// ```
     pub async fn record(&self, path: impl AsRef<Path>, limit_mib: u32) -> Result<Recording> {
+        // This fails unless the disk is durable.
         self.vm.durable_disks(Some(&self.name)).await?;
         Recording::begin(&self.vm, &self.name, path.as_ref(), limit_mib).await
     }
@@ -177,7 +179,8 @@ impl VmDisk {
             .map_err(|e| vm.label_error(e))?;
 
         // The holder may be from an earlier release, which silently ignores the fields that it does not know. The test
-        // would then run without its fault. So read the active faults back, and look for exactly this one.
+        // would then run without its fault. So read the active faults back, and look for exactly this one. If it is
+        // missing, dropping `guard` heals whatever that holder did apply.
         let uses_newer_fields = impairment.fails_once() || impairment.bad_sector.is_some();
         if uses_newer_fields {
             let active_faults = vm.inner.client.faults().await?;
@@ -198,6 +201,7 @@ impl VmDisk {
         vm.require_capability("impair a disk", |can| can.disk_faults)?;
 
         if impairment.flush_delay.is_some() {
+            // Only a durable disk can delay its flushes. This call fails for any other.
             vm.durable_disks(Some(name.as_str())).await?;
             if controller.is_some() {
                 return Err(vm.label_error(Error::refused(
@@ -216,6 +220,8 @@ impl VmDisk {
             let hint = "a multipath disk has controllers 0 and 1";
             return Err(vm.label_error(Error::refused(message, hint)));
         }
+        // Each controller of a multipath disk is impaired separately, so there is no single count in which one request
+        // is the nth.
         if impairment.fails_once() && controller_count > 1 {
             let message = "the requests of a multipath disk cannot be counted";
             return Err(vm.label_error(Error::refused(message, "use a disk with one controller")));
@@ -278,6 +284,7 @@ impl Vm {
         let healed = self.inner.client.heal(FaultFilter::Disk { vm }).await;
         healed.map_err(|e| self.label_error(e))?;
 
+        // On such a backend, `fill_disk` cannot have left a file.
         if !self.has_capability(|can| can.disk_fill) {
             return Ok(());
         }

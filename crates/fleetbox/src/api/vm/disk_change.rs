@@ -46,10 +46,12 @@ impl Vm {
         let disk = disk.into();
         self.check_can_change_disks("attach disks").await?;
         if let Some(file) = disk.host_file() {
+            // If this is part of a test's cached setup, a change to the file must make the setup run again.
             InputRecorder::note_copy(self, file);
         }
 
-        // If the host is remote, it first needs a copy of the disk's source file.
+        // If the host is remote, it first needs a copy of the disk's source file. `FromCaller` marks the path as the
+        // user's own, since a path that came from a remote host must never be uploaded.
         let (sent_disk, uploads) =
             self.engine().send_disk(FromCaller::argument(&disk), self.record().spec.arch).await?;
         self.engine()
@@ -128,7 +130,8 @@ impl Vm {
         }
     }
 
-    /// Looks up an extra disk, attached or not, in the VM's current record.
+    /// Looks up an extra disk, attached or not, in the VM's current record. A `PlacedDisk` is a `Disk` as that record
+    /// stores it.
     pub(super) async fn placed_disk(&self, name: &str) -> Result<PlacedDisk> {
         let disks = self.current_record().await?.placed_disks;
         if let Some(placed) = disks.iter().find(|placed| placed.name.as_str() == name) {

@@ -26,6 +26,8 @@ impl Snapshot {
             ));
         };
         let origin = self.origin(&member.record.name)?;
+        // The fork runs on the snapshot's host. Unless the caller chooses SSH, a VM that was used through the guest
+        // agent is used that way again.
         let builder = VmBuilder::new(vm.into()).on(&self.engine).default_via(self.via);
         Ok(builder.restored(&member.record.spec, origin))
     }
@@ -40,6 +42,7 @@ impl Snapshot {
             ));
         }
         let snapshot = Name::new(self.name())?;
+        // `forking` says whether the fork restores the saved memory or boots from the saved disks.
         Ok(Origin::Snapshot(SnapshotMemberId { snapshot, vm: vm.clone() }, self.forking))
     }
 }

@@ -201,6 +201,7 @@ pub(crate) fn vm_info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInf
         host_ports: record.spec.host_ports.clone(),
         allow_foreign_senders: record.spec.allow_foreign_senders,
         egress: record.spec.egress.clone(),
+        // `asked` leaves out the empty placeholder drives, which the user did not ask for.
         fixtures: record.spec.fixtures.iter().filter_map(FixtureSpec::asked).collect(),
         nics: record.nics().into_iter().map(NicInfo::from_placed).collect(),
         disks: record.placed_disks.iter().map(DiskInfo::from_placed).collect(),
@@ -211,6 +212,7 @@ pub(crate) fn vm_info(record: &VmRecord, status: Option<&HolderStatus>) -> VmInf
         user: record.user.clone(),
         created_at: record.created_at.clone(),
         holder_pid,
+        // The record does not know its host. The caller adds it with `on_host`.
         host: None,
     }
 }

@@ -14,7 +14,8 @@ use crate::base::mutex::unpoisoned;
 use crate::model::spec::Name;
 
 /// The recorders of the setups that are running in this process, by cluster name. A recorder cannot be a field of the
-/// handle, because a setup can get independent handles to its VMs, for example from `Vm::cluster`.
+/// handle, because a setup can get independent handles to its VMs, for example from `Vm::cluster`. The references are
+/// weak, so that recording ends when the setup drops its recorder.
 static RECORDERS: Mutex<BTreeMap<Name, Weak<InputRecorder>>> = Mutex::new(BTreeMap::new());
 
 impl InputRecorder {

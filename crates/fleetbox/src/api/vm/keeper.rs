@@ -24,7 +24,7 @@ pub fn reuse_connection(vm: &Vm) -> Result<()> {
     vm.engine().join_keeper(vm.record(), vm.session())
 }
 
-/// Returns whether the handle's commands use SSH or the agent.
+/// Returns whether the handle's commands use SSH or the guest agent, which runs commands without SSH.
 pub fn via_of(vm: &Vm) -> Via {
     vm.session().via()
 }
@@ -43,7 +43,8 @@ pub async fn spawn_attached(
     if vm.has_capability(|can| can.guest) {
         attached::spawn(command, streams).await
     } else {
-        // The fake backend runs commands on the host. It must see a command's text to rewrite the paths of fixtures.
+        // The fake backend runs commands on the host. It rewrites the paths of fixtures in a command's text, so it
+        // needs that text without the changes that `attached::spawn` makes.
         command.spawn().await
     }
 }

@@ -29,6 +29,7 @@ impl Vm {
 
         let began = Instant::now();
         let mut backoff = RETRY_BACKOFF;
+        // Whether the test's own commands use SSH, and so cannot run at all without a login.
         let needs_login = self.session().via() == Via::Ssh;
         loop {
             // An independent handle has a session of its own, so it cannot reuse this handle's connection.

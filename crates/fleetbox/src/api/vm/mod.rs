@@ -4,8 +4,8 @@
 //! A handle does little work itself. A method passes its request to one of three places:
 //!
 //! - The *engine* manages everything that is stored: starts, records, disks, snapshots and logs.
-//! - The *client* talks to the cluster's holder, which runs the VMM and the network: pauses, resets, faults and
-//!   sockets.
+//! - The *client* talks to the *holder*, the process that runs the cluster's VMMs and network: pauses, resets, faults
+//!   and sockets.
 //! - The *session* runs commands and copies in the guest, over SSH or through the guest agent.
 //!
 //! A typical method checks a capability of the backend with `Vm::require_capability`, makes its request, and adds the
@@ -145,6 +145,7 @@ impl Vm {
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if there is no such VM. The hint suggests the closest names.
     pub fn find(name: &str) -> Result<Self> {
         let name = Name::new(name)?;
+        // `now` blocks on the future, because this function is not async.
         now(Self::find_on(&HostPool::from_env()?, &name))
     }
 
@@ -164,7 +165,8 @@ impl Vm {
         let session = engine.session(&record, Some(watch.clone()))?.with_via(Via::from_env()?);
         watch.of(&session);
 
-        // No start took place, so there are no timings and no login to take over.
+        // No start took place, so there are no timings and no login to take over. `detached` makes `power_on` through
+        // this handle start the VM detached, so that the handle still does not decide how long the VM runs.
         let found =
             Launched { record, timings: Timings::default(), detached: true, login: 0, live: None };
         Ok(Self::new(engine, found, session, None, BackendChoice::default()))
@@ -266,6 +268,7 @@ impl Vm {
     /// # Errors
     /// Fails if the holder does not respond.
     pub async fn info(&self) -> Result<VmInfo> {
+        // The holder's status, or `None` if the cluster has no holder at present.
         let status = self.inner.client.find().await.map_err(|e| self.label_error(e))?;
         let info = info::vm_info(&self.current_record().await?, status.as_ref());
         // The holder reports the stub's address on the VM's host. The engine returns one that works for the caller.
@@ -335,6 +338,7 @@ impl Vm {
     /// # Errors
     /// Fails if its files cannot be removed.
     pub async fn destroy(&self) -> Result<()> {
+        // In a test, the health check must search the guest's logs before they are gone.
         self.save_findings().await;
         self.session.close();
         self.engine().destroy(self.id()).await.map_err(|e| self.label_error(e))
@@ -435,7 +439,8 @@ impl Vm {
         self.act(MemberAction::Detach).await
     }
 
-    /// Makes the VM and this handle behave as if the VM had been started detached.
+    /// Makes the VM and this handle behave as if the VM had been started detached. Unlike after [`Vm::detach`], a later
+    /// `power_on` starts it detached too.
     pub(crate) async fn become_detached(&self) -> Result<()> {
         self.inner.detached.store(true, Ordering::Relaxed);
         self.act(MemberAction::Detach).await

@@ -35,7 +35,7 @@ impl Vm {
         connected
     }
 
-    /// Like [`Vm::connect`], but without an entry in the test's transcript.
+    /// Like [`Vm::connect`], but without an entry in the transcript, the list of operations that a failed test shows.
     pub(crate) async fn dial(&self, port: u16) -> Result<TcpStream> {
         self.inner
             .client
@@ -59,6 +59,7 @@ impl Vm {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the port is taken.
     /// - [`ErrorKind::InvalidSpec`](crate::ErrorKind::InvalidSpec) if the address is not a loopback address.
     pub async fn forward_at(&self, port: u16, listen: SocketAddr) -> Result<SocketAddr> {
+        // Only a published port may listen on an address other than loopback.
         let is_published = false;
         self.engine()
             .forward(self.id(), port, listen, is_published)
@@ -158,6 +159,7 @@ impl Vm {
             self.label_error(Error::new(ErrorKind::Connect, message).source(e))
         };
         let socket = std::net::UdpSocket::from(fd);
+        // tokio requires this of a socket that it did not create.
         socket.set_nonblocking(true).map_err(unusable)?;
         UdpSocket::from_std(socket).map_err(unusable)
     }
@@ -208,6 +210,7 @@ impl Vm {
     /// ```
     pub async fn capture(&self, path: impl AsRef<Path>) -> Result<Capture> {
         self.session.note_capture(path.as_ref());
+        // Capture only this VM, on the main network (`None`).
         let scope = (Some(&self.inner.record.name), None);
         Capture::to_path(&self.inner.client, scope, path.as_ref())
             .await
@@ -254,6 +257,7 @@ impl Vm {
         self.require_capability("unplug a network cable", |can| can.unplug)?;
         let fault = FaultKind::Unplug { vm: self.name().to_owned(), nic: nic.to_owned() };
         let client = self.inner.client.clone();
+        // `None`: the fault selects its NICs itself, so it is not limited to one network.
         FaultGuard::cause(client, fault, None).await.map_err(|e| self.label_error(e))
     }
 

@@ -5,7 +5,9 @@
 //! creates or destroys a VM.
 //!
 //! The *holder* is the process that runs the cluster's VMs. A handle's *hold* is its connection to the holder, which
-//! keeps the VM running. A *detached* VM keeps running without any hold.
+//! keeps the VM running. A *detached* VM keeps running without any hold. The *agent* is a process in the guest that
+//! runs commands without SSH. In a test, `save_findings` searches the guest's logs for problems, such as a kernel oops,
+//! before a stop or reboot loses them.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -108,6 +110,7 @@ impl Vm {
     /// Fails up front with [`ErrorKind::Unsupported`] if no disk is durable, or [`ErrorKind::NotRunning`] if the VM is
     /// not running. Fails later if the host cannot write the surviving blocks.
     pub async fn power_cut_torn(&self, seed: u64) -> Result<()> {
+        // This fails unless a disk is durable.
         self.durable_disks(None).await?;
 
         let vms = vec![self.id().name];
@@ -193,6 +196,8 @@ impl Vm {
         }
         self.require_agent_if_chosen()?;
 
+        // The old boot ID tells the next boot from this one. A guest that cannot even print it could not run the reboot
+        // command either, so it is reset.
         let mut read_id = self.shell(READ_BOOT_ID);
         let old_boot_id = match read_id.prefer_agent().run().await {
             Ok(output) => output.stdout_text(),
@@ -293,6 +298,7 @@ impl Vm {
         if !self.record().spec.has_own_kernel_code() {
             return;
         }
+        // `given_code` lists the builds that the VM got at its start. `None` selects all modules, not just loaded ones.
         let warning = match self.engine().given_code(self.id(), None).await {
             Ok(Some(code)) if !code.was_uploaded => {
                 let Some(path) = code.rebuilt_path() else { return };
@@ -326,6 +332,7 @@ impl Vm {
 
             match self.id_of_usable_boot().await {
                 Ok(id) if old_boot_id != Some(id.as_str()) => return Ok(()),
+                // Waiting cannot help if the VM has stopped, or if something else answers at its address.
                 Err(e)
                     if matches!(e.kind(), ErrorKind::NotRunning | ErrorKind::HostKeyMismatch) =>
                 {
@@ -343,6 +350,7 @@ impl Vm {
     async fn id_of_usable_boot(&self) -> Result<String> {
         match self.session.via() {
             Via::Agent => agent::finished_boot_id(&self.session).await,
+            // `polling` skips the slow search for the cause of a failed login, which is expected during a boot.
             Via::Ssh => Ok(self.shell(READ_BOOT_ID).polling().run().await?.stdout_text()),
         }
     }
@@ -372,7 +380,8 @@ impl Vm {
     /// ```
     pub async fn pause(&self) -> Result<()> {
         self.require_capability("pause", |can| can.pause)?;
-        // Saving the offset runs a command, which a guest that is already paused would not answer.
+        // The guest saves its clock's offset, from which `resume` corrects the clock. That takes a command, which a
+        // guest that is already paused would not answer.
         if self.state().await? == State::Running {
             self.save_clock_offset().await;
         }

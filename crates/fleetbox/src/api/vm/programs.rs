@@ -30,7 +30,7 @@ pub fn guest_script(vm: &Vm, script: Script) -> Command {
 }
 
 /// Returns a command that runs a script as root, through the guest agent (which needs no SSH) if there is one, with
-/// limits on time and output.
+/// limits on time and output. It runs in the C locale, and is not listed among a test's commands (`for_fleetbox`).
 pub fn root_script(vm: &Vm, script: Script) -> Command {
     let mut command = vm.script(script);
     command

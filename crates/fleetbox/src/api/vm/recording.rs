@@ -67,6 +67,7 @@ impl Recording {
     /// - [`ErrorKind::Io`] if the file cannot be written.
     pub async fn stop(self) -> Result<u64> {
         self.vm.end_recording(&self.disk).await?;
+        // The holder ends the recording at that mark. Wait for it, and then complete the file.
         self.file.ended().await.map_err(|e| self.vm.label_error(e))
     }
 }
@@ -74,6 +75,7 @@ impl Recording {
 impl Vm {
     /// Adds a user's mark to the recording of `disk`. The text that ends a recording is reserved.
     pub(crate) async fn add_recording_mark(&self, disk: &str, text: String) -> Result<()> {
+        // The file stores a mark in one sector, after a header and with a NUL at its end.
         if text.len() > MARK_BYTES_MAX || text.contains(['\n', '\0']) || text == END_MARK {
             let excerpt = &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)];
             let message = format!("{excerpt:?} is not a valid mark");

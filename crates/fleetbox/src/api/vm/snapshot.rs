@@ -72,9 +72,11 @@ impl Vm {
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<()> {
         self.check_can_snapshot().await?;
+        // The revert discards the guest's recent logs, so a test's health check must search them first.
         self.save_findings().await;
 
-        // A revert restores the VM as a start would, so the engine takes a start request.
+        // A revert restores the VM as a start would, so the engine takes a start request. Like any such request, it
+        // goes through `send_files`, which uploads the files that it names if the host is remote.
         let request = self.builder_for_restart().request()?;
         let engine = self.engine().with_progress([ProgressSink::new(progress)]);
         let request = engine.send_files(request).await?;
@@ -108,7 +110,8 @@ pub(crate) async fn save(
     let record = engine.save(ids, sessions, is_whole_cluster, valid_name).await?;
 
     let mut snapshot = Snapshot::from_record(engine, SnapshotId::named(name), record);
-    // A guest that is used through the agent may not accept SSH logins, so its forks default to the agent too.
+    // A guest that is used through the guest agent, which runs commands without SSH, may not accept SSH logins, so its
+    // forks default to the agent too.
     if vms.iter().any(|vm| vm.session().via() == Via::Agent) {
         snapshot.via = Some(Via::Agent);
     }

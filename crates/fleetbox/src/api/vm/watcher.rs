@@ -1,5 +1,5 @@
 //! Lets a test's health check read a guest's logs before a reboot, stop or revert loses them. The *health check*
-//! searches those logs for problems, such as a kernel oops.
+//! searches those logs for problems, such as a kernel oops. Each problem is a *finding*.
 //!
 //! The health check registers itself on the VM as a [`LogWatcher`]. Each method that is about to lose logs first calls
 //! [`Vm::save_findings`], which does nothing outside a test.
@@ -39,7 +39,8 @@ impl Vm {
 ///
 /// That takes a moment, in which a program could finish a write or sync it late, and so hide a lost write. All checks
 /// are therefore skipped where the exact instant of the cut matters: if any of the VMs has a durable disk (one that
-/// loses its unflushed writes), or while one of the test's commands is running.
+/// loses its unflushed writes), or while one of the test's commands is running. The VMs are cut together, so checking
+/// any one of them would delay the cut for all.
 pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
     for vm in vms {
         let is_watched = vm.watcher().is_some();
@@ -53,8 +54,8 @@ pub(crate) async fn save_findings_before_cut(vms: &[Vm]) {
     }
 
     // A lean guest boots without systemd, so it has no journal to lose. Its console log survives the cut, so it needs
-    // no check now. The exception is a guest with the user's own kernel or modules, for which the console alone is not
-    // enough.
+    // no check now. The exception is a guest with the user's own kernel or modules. Its check also asks which builds
+    // are running, and reads kernel reports that a quiet console does not show.
     let loses_evidence =
         |vm: &&Vm| !vm.record().is_lean() || vm.record().spec.has_own_kernel_code();
     join_all(vms.iter().filter(loses_evidence).map(Vm::save_findings)).await;

@@ -89,12 +89,14 @@ impl Condition {
     fn wait_until_met<'a>(&'a self, vm: &'a Vm, seen: &'a LastSeen) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             match &self.0 {
+                // A lean boot skips systemd and cloud-init. This arm tests the option itself, so it also applies on the
+                // fake backend, where `is_lean` is always false.
                 ConditionKind::Unit { .. } | ConditionKind::Journal(_)
                     if vm.record().spec.kernel.lean =>
                 {
                     Err(no_systemd_error(vm))
                 }
-                // A lean boot has neither systemd nor cloud-init to wait for, so it is enough that a command runs.
+                // A lean boot has nothing else to wait for, so it is enough that a command runs.
                 ConditionKind::BootFinished if vm.record().is_lean() => {
                     guest::command(vm, "true", seen).await
                 }
@@ -169,6 +171,8 @@ async fn wait_for_group(
         let outcome =
             finished.map_err(|e| Error::new(ErrorKind::Internal, "a wait task died").source(e))?;
 
+        // An error means that this condition can no longer be met. That decides an `all`, but an `any` can still be met
+        // by one of the others.
         match (mode, outcome) {
             (ConditionGroupMode::All, Ok(())) => {}
             (ConditionGroupMode::All, Err(e)) => return Err(e),

@@ -68,7 +68,8 @@ async fn run_check_script(
             Ok(output) if output.status.code() == EXIT_MET => return Ok(output),
             Ok(output) if output.status.code() == EXIT_FAILED => return Err(unit_failed(&output)),
             Ok(output) => {
-                // A run that prints nothing keeps the previous observation.
+                // Not met yet. The script has already paused between its checks, so the next run starts at once. A run
+                // that prints nothing keeps the previous observation.
                 let text = combined_output(&output);
                 if !text.is_empty() {
                     seen.set(&text);
@@ -93,6 +94,8 @@ fn unit_failed(output: &Output) -> Error {
     wait_failed("the unit failed").detail(harmless(combined_output(output).as_bytes()))
 }
 
+/// Waits until the unit is in `state`. A unit that is only inactive because it has never existed causes an error if
+/// `is_strict`, and otherwise a note.
 pub(super) async fn unit(
     vm: &Vm,
     name: &str,
@@ -136,7 +139,8 @@ pub(super) async fn path(vm: &Vm, test: &str, path: &str, seen: &LastSeen) -> Re
 pub(super) async fn journal(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result<()> {
     let mut follow_time = JOURNAL_REREAD_INTERVAL;
     loop {
-        // An empty cursor reads the journal from its beginning.
+        // An empty cursor reads the journal from its beginning. That read is outside the timeout below, so it completes
+        // however long the journal is.
         let mut cursor = String::new();
         let mut sudo_lines = SudoLines::new(&vm.record().user, pattern.as_str());
         if journal_matches(vm, pattern, &mut cursor, &mut sudo_lines, seen).await? {

@@ -62,6 +62,8 @@ async fn check_status(vm: &Vm, wanted: &Http) -> Result<ConditionCheck> {
         .body(())
         .map_err(|e| Error::new(ErrorKind::InvalidSpec, "cannot write the request").source(e))?;
 
+    // A server that is still starting may accept the connection and then close it, so a broken response only means "not
+    // yet".
     let check = match crate::base::http::ask(stream, request, &[]).await {
         Ok(response) if response.status() == wanted.status => ConditionCheck::Met,
         Ok(response) => ConditionCheck::NotYet(format!("status {}", response.status())),
@@ -102,7 +104,8 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
             seen.set(&last_line);
             backoff = timeouts::CONDITION_POLL;
         } else if vm.state().await? == State::Stopped {
-            // A stopped VM writes nothing more.
+            // A stopped VM writes nothing more. This is only tested at the end of the log, so that its last lines can
+            // still match.
             return Err(wait_failed("the VM is not running, and no console line matches"));
         } else {
             backoff.pause().await;

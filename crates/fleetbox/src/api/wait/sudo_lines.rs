@@ -49,6 +49,8 @@ impl SudoLines {
             self.own_pids.pop_front();
         }
 
+        // The marker finds fleetbox's own sudo calls, which are always skipped. The user name also finds the calls that
+        // the test wrote itself. `is_some` keeps a line without a user from matching a `login` of `None`.
         let is_from_login = self.login.is_some() && invoking_user(line) == self.login.as_deref();
         self.is_in_own_entry = is_from_login || self.own_pids.contains(&pid);
         self.is_in_own_entry

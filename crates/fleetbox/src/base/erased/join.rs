@@ -23,6 +23,7 @@ pub(crate) fn try_join_all<T, E, F: Future<Output = Result<T, E>>>(
     std::future::poll_fn(move |context| joined.poll(context, Result::is_err).map(first_error))
 }
 
+/// After an early stop, `results` is incomplete, but it contains the error that caused the stop.
 fn first_error<T, E>(results: Vec<Result<T, E>>) -> Result<Vec<T>, E> {
     results.into_iter().collect()
 }

@@ -142,8 +142,8 @@ impl Error {
         self
     }
 
-    /// Like [`Error::vm`], but identifies the VM by its label. If an inner call has already named the VM as `name`, the
-    /// label replaces that name.
+    /// Like [`Error::vm`], but identifies the VM by its label, the short name that a test gave it. If an inner call has
+    /// already named the VM as `name`, the label replaces that name.
     #[must_use]
     pub(crate) fn labelled(mut self, name: &str, label: &str) -> Self {
         self.inner.vm.take_if(|vm| vm == name);
@@ -151,7 +151,8 @@ impl Error {
     }
 
     /// Turns this error into the cause of a larger failure, which `message` describes. The kind, hint and evidence are
-    /// kept, but the VM's name is removed.
+    /// kept, but the VM's name is removed, because the larger failure may not be about that VM: an image build, for
+    /// example, only uses a temporary one.
     #[must_use]
     pub(crate) fn within(mut self, message: impl Into<String>) -> Self {
         self.inner.vm = None;
@@ -180,7 +181,7 @@ impl Error {
     }
 
     /// Marks this as the error of a request to a VM that had run and then stopped. The error's cause must be the reason
-    /// that the VM stopped.
+    /// that the VM stopped. A start that is waiting for a login then gives up, and reports that reason.
     #[must_use]
     pub(crate) fn about_stopped_vm(mut self) -> Self {
         self.inner.vm_has_ended = true;

@@ -64,6 +64,7 @@ impl From<WireError> for Error {
         if let Some(cause) = wire.cause {
             error = error.source(cause);
         }
+        // These two contain raw bytes, which must stay intact. A cause is escaped later, by `Error::causes`.
         error.inner.output = wire.output.map(|output| *output);
         error.inner.boot = wire.boot;
         error

@@ -131,9 +131,10 @@ words! {
         SshDown = "ssh-down" => "sshd in the guest does not respond",
         /// The guest wrote nothing to its console.
         Silent = "silent" => "the guest wrote nothing to its console",
-        /// fleetbox's own init failed, either in a lean boot or in an initramfs that fleetbox generated.
+        /// fleetbox's own init failed, either in a lean boot (one without systemd) or in an initramfs that fleetbox
+        /// generated.
         Init = "init" => "fleetbox's init gave up",
-        /// A fork could not write its own addresses, name or host key to its disk.
+        /// A fork (a VM restored from a snapshot) could not write its own addresses, name or host key to its disk.
         Identity = "identity" => "the fork could not write its identity to its disk",
     }
 

@@ -20,6 +20,7 @@ const BELL: char = '\u{7}';
 #[must_use]
 pub fn harmless(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
+    // A serial console ends its lines with CR LF, which would otherwise put `^M` on every line.
     for c in String::from_utf8_lossy(bytes).replace("\r\n", "\n").chars() {
         match c {
             '\n' | '\t' => text.push(c),
@@ -95,6 +96,7 @@ impl LineCutter {
             let room = LINE_BYTES_MAX.saturating_sub(self.partial_line.len());
             self.partial_line.extend_from_slice(&piece[..piece.len().min(room)]);
             if piece.ends_with(b"\n") {
+                // The buffer now contains a whole line, which `unfinished` cleans up like any other.
                 on_line(&self.unfinished());
                 self.partial_line.clear();
             }

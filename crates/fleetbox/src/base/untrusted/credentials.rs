@@ -35,7 +35,8 @@ pub(crate) fn without_credentials(text: &str) -> Cow<'_, str> {
         }
 
         // A query parameter may contain another URL, with credentials of its own. Stop before its `://`, so that the
-        // next iteration handles it.
+        // next iteration handles it. Because of `max`, a `://` that directly follows the host does not count as the
+        // start of another URL.
         let end = match url.find("://") {
             Some(nested_url) => nested_url.max(host_end),
             None => url.len(),

@@ -1,4 +1,5 @@
-//! Defines [`GuestText`], a wrapper for bytes that came from a guest, such as a log that goes into a failure bundle.
+//! Defines [`GuestText`], a wrapper for bytes that came from a guest, such as a log that goes into a failure bundle
+//! (the directory that a failed test leaves).
 //!
 //! A guest chooses these bytes, so they must never become a host path, a file name or a command argument. The type
 //! therefore offers no access to its contents, and `cargo xtask tidy` rejects conversions such as `AsRef` in this file.

@@ -1,4 +1,5 @@
-//! Remembers the secrets that this process has given to guests, and masks them on failure pages.
+//! Remembers the secrets that this process has given to guests, such as a Compose file's `secrets`, and masks them on
+//! failure pages (the HTML reports of failed tests).
 //!
 //! A guest may repeat a secret anywhere: in a log, a command's output or a process list. So the secrets are kept in one
 //! process-wide list, and all text is searched for each of them.

@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 
 use crate::base::erased::json;
 
-/// Everything that is wrong with a file, one line each.
+/// Everything that is wrong with a file, one line each. It is a `RefCell` because all mappings of the file add to it,
+/// even while they are being dropped.
 pub(super) type ComposeProblems = RefCell<Vec<String>>;
 
 /// The keys of one mapping that have not been read yet.

@@ -48,9 +48,13 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
         for (other, label) in all.iter().zip(&labels) {
             let names = names_seen_by(service, other);
             let settings = &mut service.container.service;
+            // Every service is a peer, including this one, whose own names must resolve too. A peer that shares no
+            // network gets no names, which tells the guest to block traffic to it.
             settings.peers.push(ServicePeer {
                 label: label.clone(),
                 names,
+                // The container name that Compose generates. It is not in `names`, because those are part of the digest
+                // that existing VMs have stored.
                 default_name: other.default_name.clone(),
             });
             if let Some(condition) = service.depends_on.get(&other.name) {
@@ -58,7 +62,8 @@ pub(super) fn link(services: &mut [ComposeService], problems: &ComposeProblems) 
                     .depends_on
                     .push(ServiceDependency { label: label.clone(), condition: *condition });
             }
-            // An exit is normally a failure, but not if another service waits for this one to complete.
+            // An exit is normally a failure. But if another service waits for this one to complete, this one is a job,
+            // which is expected to run once and exit.
             if other.depends_on.get(&service.name) == Some(&DependsCondition::Completed) {
                 service.container.is_job = true;
             }

@@ -149,6 +149,7 @@ impl Compose {
         add_secret_variables(&mut model, &program, project_directory(path)).await?;
 
         let mut compose = Self::translate(model.into(), path)?;
+        // Both calls have read the same files, so the warnings of one are enough.
         compose.warnings.extend(json.stderr.lines().map(warning_text));
         compose.warnings.dedup();
         Ok(compose)
@@ -240,6 +241,8 @@ impl Compose {
     pub fn cluster(&self, name: impl Into<String>) -> ClusterBuilder {
         let name = name.into();
         let names: Vec<_> = self.labels.iter().map(|label| format!("{name}-{label}")).collect();
+        // The caller's later options come on top of `every`, but `member` comes on top of both. That gives the
+        // precedence described above.
         let mut builder = Cluster::builder(name).members(&names).every(|vm| self.configure_all(vm));
         let shared = std::sync::Arc::new(self.clone());
         for (index, member) in names.into_iter().enumerate() {

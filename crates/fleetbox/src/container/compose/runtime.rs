@@ -10,7 +10,8 @@ use crate::container::spec::ServiceSettings;
 use crate::model::address;
 
 /// Consumes the runtime keys. The resulting options are part of the digest by which an existing VM recognizes its
-/// container, so their order must not change.
+/// container, so their order must not change. Nothing is returned for an invalid value: `keys` records it as a problem,
+/// and the whole file is rejected later.
 pub(super) fn read(service: &mut ServiceSettings, keys: &mut ComposeKeys<'_>) {
     service.working_dir = keys.text("working_dir");
     service.has_init = keys.take("init").unwrap_or(false);
@@ -20,6 +21,7 @@ pub(super) fn read(service: &mut ServiceSettings, keys: &mut ComposeKeys<'_>) {
             options.push(option.to_owned());
         }
     }
+    // `docker compose config` has already converted a size such as `64m` to bytes.
     for (key, option) in [("shm_size", "--shm-size"), ("pids_limit", "--pids-limit")] {
         if let Some(number) = keys.parsed(key, str::parse::<i64>) {
             options.push(format!("{option}={number}"));

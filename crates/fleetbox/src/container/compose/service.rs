@@ -2,7 +2,8 @@
 //! of its VM.
 //!
 //! Each function consumes the keys that it supports from a [`ComposeKeys`], which reports the remaining keys as
-//! unsupported when it is dropped. Anything that involves other services is only collected here, for `links` to
+//! unsupported when it is dropped. Its `accept` methods consume keys that need no translation, and `refuse` records a
+//! problem without stopping. Anything that involves other services is only collected here, for the `links` module to
 //! resolve.
 
 use std::collections::BTreeMap;
@@ -41,10 +42,11 @@ pub(super) struct ComposeProject<'a> {
     pub vm: &'a ComposeVmOptions,
 }
 
-/// A translated service, with the details that `links` needs to connect it to the others.
+/// A translated service, with the details that the `links` module needs to connect it to the others.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ComposeService {
     pub name: String,
+    /// The container's settings. Its `service` field contains those that only a Compose file can give.
     pub container: ContainerSpec,
     pub vm: ComposeVmOptions,
     pub ports: Vec<ServicePort>,
@@ -56,7 +58,7 @@ pub(super) struct ComposeService {
     pub storage: Vec<StorageUse>,
     /// The container name that Compose generates. `None` if the file sets `container_name`.
     pub default_name: Option<String>,
-    /// Each is `SERVICE` or `SERVICE:ALIAS`.
+    /// The entries of Compose's `links` key. Each is `SERVICE` or `SERVICE:ALIAS`.
     pub links: Vec<String>,
     pub arch: Option<Arch>,
     pub ignored_keys: Vec<&'static str>,
@@ -115,6 +117,7 @@ impl ComposeService {
             }
         });
         self.container.service.pull_policy = match keys.text("pull_policy").as_deref() {
+            // `build` needs no policy of its own, because a service with a `build` key is built at every start.
             None | Some("missing" | "if_not_present" | "build") => PullPolicy::Missing,
             Some("never") => PullPolicy::Never,
             // Besides `always`, this covers periodic policies such as `daily`.
@@ -191,7 +194,8 @@ impl ComposeService {
         }
         let reserved_bytes = resources.section("reservations").parsed("memory", str::parse::<u64>);
 
-        // A size in the service's own `x-fleetbox` takes precedence, and a small limit never shrinks the VM.
+        // A size in the service's own `x-fleetbox` takes precedence, and a small limit never shrinks the VM. Otherwise
+        // the VM must fit both the limit and the reservation, so `max` takes the larger, or the only one that is set.
         if self.vm.memory_mib.is_none()
             && let Some(container_bytes) = limit_bytes.max(reserved_bytes)
         {
@@ -207,7 +211,8 @@ impl ComposeService {
     /// Collects the names by which other services can reach this one on each of its networks.
     fn read_networks(&mut self, keys: &mut ComposeKeys<'_>, project: &ComposeProject<'_>) {
         match keys.text("network_mode") {
-            // A mode with a colon is `service:NAME` or `container:NAME`. `links` reports all such services together.
+            // A mode with a colon is `service:NAME` or `container:NAME`. The `links` module reports all such services
+            // together.
             Some(mode) if mode == "host" || mode.contains(':') => self.shares_network = true,
             Some(_) => keys.refuse("network_mode", "is not supported"),
             None => {}
@@ -223,6 +228,7 @@ impl ComposeService {
 
         for (network, mut attachment) in keys.named_sections("networks") {
             let aliases: Vec<String> = attachment.take("aliases").unwrap_or_default();
+            // All VMs share one real network, so only a plain bridge network without address settings can be imitated.
             let mut definition =
                 keys.child(&format!("networks.{network}"), project.networks[&network].clone());
             definition.accept(&["name", "labels", "attachable"]);

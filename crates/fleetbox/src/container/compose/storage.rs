@@ -2,7 +2,8 @@
 //!
 //! The container runs in a VM, so a bind mount becomes a copy of the host path, and sockets and devices cannot be
 //! bound. Each named volume and bind mount is also recorded as a [`StorageUse`], so that `links` can reject storage
-//! that several services would have to share.
+//! that several services would have to share. Reading a key consumes it, and any key that is left is reported as
+//! unsupported. `accept` consumes keys that make no difference here, and `refuse` records a problem without stopping.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -36,10 +37,12 @@ pub(super) fn read_volumes(
     project: &ComposeProject<'_>,
 ) {
     for mut volume in keys.listed_sections("volumes") {
+        // This only tunes how Docker Desktop keeps a bind mount in sync.
         volume.accept(&["consistency"]);
         let is_read_only = volume.take("read_only").unwrap_or(false);
         let target = volume.text("target").unwrap_or_default();
         let kind = volume.text("type").unwrap_or_default();
+        // Options of a volume mount, such as `nocopy` and `subpath`, are not supported.
         volume.accept_empty("volume");
         if kind != "bind" {
             // Compose stores the `:Z` flag under `bind` for every type of mount. It has no effect, because containers
@@ -103,6 +106,7 @@ fn tmpfs_volume_options(mut driver: ComposeKeys<'_>) -> Vec<String> {
     if !options.iter().any(|option| option.ends_with("exec")) {
         options.push("exec".to_owned());
     }
+    // Without a mode, the guest would use the mode of the image's directory, as it does for a plain tmpfs.
     if !options.iter().any(|option| option.starts_with("mode=")) {
         options.push("mode=1777".to_owned());
     }
@@ -181,6 +185,7 @@ pub(super) fn read_secrets(
         // This masks the secret in failure pages.
         secrets::remember(&content);
 
+        // For a secret from a file, `file_access` overrides this mode and the owner below, as in Docker.
         let mode = match secret.take("mode") {
             Some(Value::String(octal)) => u32::from_str_radix(&octal, 8).ok(),
             Some(number) => number.as_u64().and_then(|mode| mode.try_into().ok()),

@@ -23,16 +23,19 @@ pub(super) struct ComposeVmOptions {
     durable: Option<bool>,
     kernel: Option<PathBuf>,
     kernel_args: Option<String>,
+    /// How long the container may take to become healthy. `service` gives it to the container, so `apply` ignores it.
     pub start_timeout: Option<Duration>,
 }
 
 impl ComposeVmOptions {
     /// Relative paths start at `directory`.
     pub(super) fn read(keys: &mut ComposeKeys<'_>, directory: &Path) -> Self {
+        // The VM's image may also be an alias or a URL, so only a leading dot marks a relative path.
         let image = match keys.text("image") {
             Some(path) if path.starts_with('.') => Some(directory.join(path).display().to_string()),
             other => other,
         };
+        // `value::whole` parses a size as a whole number of the given unit, between a minimum and a maximum.
         Self {
             image,
             memory_mib: keys

@@ -57,9 +57,11 @@ impl DamageKind {
 
     /// Fails if the VM's backend cannot do this kind of damage.
     pub(crate) fn check_backend(self, vm: &Vm) -> Result<()> {
-        // This excludes the fake backend, whose commands run on the host and would damage the host's files.
+        // Every backend with a real guest has `disk_fill`. This excludes the fake backend, whose commands run on the
+        // host and would damage the host's files.
         vm.require_capability("damage a file", |can| can.disk_fill)?;
         if self == Self::ReadError {
+            // Only QEMU can fail a single sector. It is also the only backend with `disk_loss`, which stands in here.
             vm.require_capability("fail the reads of a block", |can| can.disk_loss)?;
         }
         Ok(())
@@ -206,7 +208,8 @@ impl PreparedDamage {
     }
 
     /// Makes a bit flip with an even seed hit one of the [`RECOGNIZABLE_VALUES`], if the files contain any. A random
-    /// bit often belongs to a length or an index, whose damage a program notices even without a checksum.
+    /// bit often belongs to a length or an index, whose damage a program notices even without a checksum. Odd seeds
+    /// still flip a bit anywhere in the data.
     pub(crate) async fn prefer_test_values(&mut self) -> Result<()> {
         self.program.call("prefer_test_values").await.map_err(|e| self.damage.wrap_error(e))
     }

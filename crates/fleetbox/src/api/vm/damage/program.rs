@@ -13,6 +13,7 @@ use crate::base::untrusted::console::harmless;
 use crate::ssh::Command;
 use crate::ssh::channel::{ProgramChannel, answer_within};
 
+/// This must be longer than the minute for which the program waits for a block to change.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(3);
 const ANSWER_BYTES_MAX: usize = 32 << 10;
 
@@ -70,6 +71,8 @@ impl DamageProgram {
             self.channel.requests.send(method).await?;
             self.channel.messages.receive::<Result<T, DamageRefusal>>().await
         };
+        // The outer result says whether the program answered at all. The inner one is its answer, which may be a
+        // refusal.
         match answer_within(ANSWER_TIMEOUT, exchange).await {
             Ok(answer) => answer.map_err(DamageRefusal::into_error),
             Err(e) if e.kind() == ErrorKind::TimedOut => {
