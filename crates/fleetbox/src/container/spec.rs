@@ -15,7 +15,8 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::model::spec::{Name, is_default};
 
 /// One container's settings. Their JSON identifies the container in cache keys and in existing VMs, so a new field must
-/// not be serialized while it has its default value.
+/// not be serialized while it has its default value. Fields with `serde(skip)` are never part of that identity, so an
+/// existing VM still starts after they change.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct ContainerSpec {
     pub image: String,
@@ -27,6 +28,7 @@ pub(super) struct ContainerSpec {
     pub mounts: Vec<ContainerMount>,
     /// In Docker's form, which starts with `CMD`, `CMD-SHELL` or `NONE`.
     pub health_test: Option<Vec<String>>,
+    /// How long the container may take to become healthy. `None` derives the limit from its health check's schedule.
     #[serde(skip)]
     pub start_timeout: Option<Duration>,
     /// Whether the container is expected to exit with code 0. For any other container, an exit is a failure.
@@ -152,7 +154,8 @@ impl fmt::Debug for ContainerSecret {
     }
 }
 
-/// A service of the same file, as one container sees it.
+/// A service of the same file, as one container sees it. Each service runs in its own VM, and `label` is that VM's
+/// short name, such as `web`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(super) struct ServicePeer {
     pub label: Name,
@@ -192,7 +195,9 @@ impl ContainerSpec {
         })
     }
 
+    /// Refuses settings that could not be passed on as they are, in the arguments or environment of a container tool.
     pub(super) fn check(&self) -> Result<()> {
+        // A tool would take a leading `-` for an option.
         if self.image.is_empty() || self.image.starts_with('-') {
             let hint = "use a reference such as redis:8, or the path of an archive";
             return Err(Error::refused(format!("{:?} is not an image", self.image), hint));

@@ -126,7 +126,8 @@ impl ImageTool {
             return ImageDescription::from_config(&config);
         }
 
-        // Use the local image if there is one, unless the policy demands a pull.
+        // Use the local image if there is one, unless the policy demands a pull. Any failure to inspect counts as a
+        // missing image, and the pull then reports its own error.
         match self.inspect(reference, arch).await {
             Ok(images) if policy != PullPolicy::Always => {
                 return ImageDescription::from_inspect_output(&images[0]);
@@ -149,7 +150,9 @@ impl ImageTool {
         ImageDescription::from_inspect_output(&images[0])
     }
 
-    /// Runs `image inspect` on the local image, and returns the JSON array that it prints.
+    /// Runs `image inspect` on the local image, and returns the JSON array that it prints. If no variant for `arch` can
+    /// be selected, this describes whichever image has that name. The caller compares its platform with the VM's, and
+    /// refuses a mismatch.
     async fn inspect(self, reference: &str, arch: Arch) -> Result<Value> {
         match self.inspect_variant(reference, arch).await {
             Some(images) => Ok(images),
@@ -172,6 +175,7 @@ impl ImageTool {
     pub(super) async fn export(self, reference: &str, arch: Arch) -> Result<File> {
         let call = if self == Self::Skopeo {
             let source = format!("docker://{reference}");
+            // A Docker archive cannot store signatures, so copying a signed image would fail without removing them.
             skopeo(arch, "copy", "--src-tls-verify", reference).args([
                 "--quiet",
                 "--remove-signatures",
@@ -339,6 +343,7 @@ pub(crate) async fn check_tools() -> Check {
     } else {
         Ok(detail)
     };
+    // A missing tool only makes the host "limited", because VMs without containers still work.
     Check::of("containers", Verdict::Limited, checked)
 }
 
@@ -410,6 +415,7 @@ impl ToolCall {
         let (stdout, stderr, status) =
             finished.map_err(|e| failed("could not be run").source(e))?;
 
+        // The text is shown to the user, so `harmless` escapes its control characters.
         let stderr = harmless(stderr.trim_ascii());
         if status.success() {
             return Ok(ToolOutput { stdout, stderr });

@@ -17,7 +17,7 @@ use crate::base::erased::json;
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 const READ_BYTES: usize = 8192;
 
-/// One side of a connection.
+/// One side of a connection. A *frame* is one message, ended by a newline, which compact JSON never contains.
 #[derive(Debug)]
 pub(crate) struct Frames {
     socket: UnixStream,
@@ -115,6 +115,7 @@ impl Frames {
                 self.received_fd = fd;
             }
 
+            // Closing between two messages is a normal end. Leftover bytes mean that the peer stopped within one.
             if read_bytes == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)

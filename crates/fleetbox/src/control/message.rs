@@ -70,7 +70,7 @@ pub(crate) enum Request {
     /// Asks for a socket that is connected to the member's guest agent. The reply carries the descriptor.
     ConnectAgent { vm: Name },
     /// Listens at a host address, and forwards connections to a guest port. The address must be a loopback address,
-    /// unless the port is `published`.
+    /// unless the port is `published`, which means that other hosts may reach it.
     Forward { vm: Name, port: u16, listen: SocketAddr, published: bool },
     /// Lets a member reach ports of a caller on another host, until this connection ends. Each pair maps a port that
     /// the guest uses to the port on the holder's host that forwards to the caller.
@@ -167,7 +167,8 @@ pub(crate) enum MemberAction {
     Resume,
     /// Takes this much memory away from the guest. 0 gives it all back.
     Balloon { mib: u32 },
-    /// Copies a running member's own disk to an empty overlay on the same backing file.
+    /// Copies what a running member has written to its root disk into `target`, an empty overlay on the same backing
+    /// file.
     CopyDisk { target: PathBuf },
     /// Detaches the NIC with this MAC address.
     DetachNic { mac: String },
@@ -179,7 +180,7 @@ pub(crate) enum MemberAction {
     GrowDisk { bytes: u64 },
     /// Sends bytes to the guest's serial console.
     TypeIn { bytes: Vec<u8> },
-    /// Records in the timeline that the caller moved the guest's wall clock.
+    /// Records in the timeline, the cluster's log of events, that the caller moved the guest's wall clock.
     NoteClockJump { by_ms: i64 },
     /// Adds a mark to the recording of a disk.
     Mark { disk: String, text: String },

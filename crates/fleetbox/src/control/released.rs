@@ -67,6 +67,9 @@ pub(super) fn downgrade_request(envelope: &Envelope, status_reply: &Value) -> Re
 }
 
 /// Whether the request uses a disk or power feature that was added after 0d87953.
+///
+/// The disk faults must be caught here: that holder would ignore their unknown fields, and report success without
+/// injecting them. An unknown request is rejected by the holder anyway, so listing one only gives a better hint.
 fn is_newer_than_0d87953(request: &Request) -> bool {
     match request {
         Request::Fault { fault: FaultKind::Disk { disk, .. }, .. } => {

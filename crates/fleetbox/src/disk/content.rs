@@ -17,7 +17,7 @@ pub(crate) enum Content {
     /// A compressed file, which may contain anything.
     Packed(Packing),
     Tar,
-    /// Not a usable disk. The text completes the sentence "the file is …".
+    /// Not usable as an image. The text completes the sentence "the file is …".
     Other(&'static str),
 }
 
@@ -118,6 +118,9 @@ fn describe_unknown(head: &[u8]) -> &'static str {
 
 /// Names the format of a file that is a container other than qcow2. Attaching such a file as a raw disk is probably a
 /// mistake, because the guest would see the container instead of the disk inside.
+///
+/// Everything else gives `None`, even unrecognized data. Unlike an image, an extra disk need not boot, and may contain
+/// any bytes.
 pub(crate) fn foreign_container(head: &[u8]) -> Option<&'static str> {
     let content = Content::of(head);
     match content {

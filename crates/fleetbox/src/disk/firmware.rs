@@ -42,8 +42,8 @@ const CLOUD_HYPERVISOR_PATHS: [&str; 4] = [
 /// does not enable, and the second makes the firmware refuse unknown boot loaders.
 const SECURE_BOOT_FEATURES: [&str; 2] = ["requires-smm", "enrolled-keys"];
 
-/// Finds a firmware for guests of `arch`. `kind` says which sort the backend uses, and `vmm` is the path of its
-/// program.
+/// Finds a firmware for guests of `arch`. `kind` says where the backend gets its firmware from, and `vmm` is the path
+/// of its program. `firmware` is the user's choice, which matters here only if it asks for Secure Boot.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::InvalidSetting`] if the environment names a file
@@ -57,6 +57,7 @@ pub(crate) fn find(
     match kind {
         FirmwareKind::CloudHypervisor => for_cloud_hypervisor(),
         FirmwareKind::BuiltIn => {
+            // The empty path is how `for_vm` recognizes a built-in firmware.
             Ok(FirmwareFiles { code: PathBuf::new(), variables: None, format: String::new() })
         }
         FirmwareKind::Described => for_qemu(vmm, arch, firmware),
@@ -155,6 +156,7 @@ fn find_by_descriptors(dirs: &[&Path], arch: Arch, firmware: Firmware) -> Option
 fn match_descriptor(descriptor: &Value, arch: Arch, firmware: Firmware) -> Option<FirmwareFiles> {
     let is_uefi = strings(&descriptor["interface-types"]).any(|interface| interface == "uefi");
     let mut features = strings(&descriptor["features"]);
+    // A firmware only enforces Secure Boot if keys are enrolled in its variables, so supporting it is not enough.
     let has_right_features = if firmware == Firmware::SecureBoot {
         features.any(|feature| feature == "enrolled-keys")
     } else {

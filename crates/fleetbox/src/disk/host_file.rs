@@ -23,7 +23,8 @@ pub(crate) struct HostFile<'a> {
     /// The size that its copy will have. For a qcow2 disk, this is the size of the virtual disk.
     pub size_bytes: u64,
     is_qcow2: bool,
-    /// A fingerprint that changes when the file is modified or replaced.
+    /// A fingerprint of the metadata, which changes when the file is modified or replaced. Unlike `digest`, it costs no
+    /// reading, but differs between two copies of the same content.
     pub stamp: String,
 }
 
@@ -42,6 +43,7 @@ impl<'a> HostFile<'a> {
         let opened = user::as_invoking(open).flatten();
         let (metadata, file) = opened.map_err(|e| invalid("cannot be opened").source(e))?;
 
+        // The path may be stored in the VM's record, which is JSON.
         if path.to_str().is_none() {
             return Err(invalid("has a path that is not valid UTF-8"));
         }
@@ -91,6 +93,7 @@ impl<'a> HostFile<'a> {
     pub(crate) fn digest(&self, cancel: &Cancel) -> Result<String> {
         const CHUNK_BYTES: u64 = 1 << 20;
         let read_failed = |e| Error::io("read", self.path, e);
+        // This is not `size_bytes`, which for a qcow2 file is the size of the disk inside.
         let file_bytes = self.file.metadata().map_err(read_failed)?.len();
         let zeros = vec![0; CHUNK_BYTES as usize];
         let mut buffer = zeros.clone();

@@ -14,7 +14,7 @@ use crate::store::paths::Paths;
 /// The extension of the lock file beside an image.
 pub(crate) const IN_USE: &str = "use";
 
-/// A raw disk file, and the qcow2 layers on top of it if the image is derived from another.
+/// A raw disk file, and the qcow2 layers on top of it if the image is *derived*, that is, built by modifying another.
 #[derive(Debug, Clone)]
 pub(crate) struct CachedImage {
     /// How the user refers to the image, for messages.

@@ -4,6 +4,8 @@
 //! The holder, the process that runs a cluster's VMs and network, replies once to confirm that the effect has begun,
 //! and the method returns a *hold*, which owns the open connection. Dropping the hold ends the effect. Most holds can
 //! also wait for a second reply, which reports the result.
+//!
+//! `Frames` is that connection, which carries JSON messages. The frames that a capture counts are Ethernet frames.
 
 use std::os::fd::BorrowedFd;
 
@@ -16,8 +18,9 @@ use crate::model::impairment::FlushSelector;
 use crate::model::spec::Name;
 
 impl Client {
-    /// Lets a member reach the ports of a remote caller. This process runs the listeners that forward those ports, so
-    /// the holder must use them for exactly as long as this process lives.
+    /// *Lends* a member the ports of a caller on another host, so that its guest can reach servers there. Each pair
+    /// maps the port that the guest uses to a listener on this host, which forwards to the caller. This process runs
+    /// those listeners, so the holder must use them for exactly as long as this process lives.
     pub(crate) async fn lend(&self, vm: &Name, ports: &[(u16, u16)]) -> Result<()> {
         if ports.is_empty() {
             return Ok(());
@@ -28,7 +31,8 @@ impl Client {
                 // No second reply will come. The task only keeps the connection open until one side exits.
                 task::spawn(async move { drop(frames.receive::<Reply>().await) });
             }
-            // A holder from an earlier release lacks this request, and only knows the ports in the boot plan.
+            // A holder from an earlier release lacks this request, and only knows the ports in the boot plan. That need
+            // not prevent the boot, so only warn.
             Err(e) if e.kind() == ErrorKind::ProtocolMismatch => {
                 log::warn!("cannot forward host ports to {vm}: {}", e.line());
             }
@@ -58,7 +62,8 @@ impl Client {
     }
 
     /// Cuts the power of the members at the same instant. If `lasts` is set, they boot again when the returned
-    /// [`OutageHold`] is ended or dropped.
+    /// [`OutageHold`] is ended or dropped. Otherwise they stay off, and the hold has no effect. With a `seed`, their
+    /// disks keep a random part of the unflushed blocks.
     pub(crate) async fn power_cut(
         &self,
         vms: Vec<Name>,

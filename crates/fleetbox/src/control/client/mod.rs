@@ -90,6 +90,7 @@ impl Client {
         }
     }
 
+    /// Like `find`, but a missing holder is an error.
     pub(crate) async fn status(&self) -> Result<HolderStatus> {
         let (reply, frames) =
             self.send_request(Request::Status, None, timeouts::HOLDER_REPLY).await?;
@@ -109,6 +110,7 @@ impl Client {
 
     /// Performs an action on a member, and waits until it is complete.
     pub(crate) async fn act(&self, vm: &Name, action: MemberAction) -> Result<()> {
+        // Some actions wait for the guest or copy much data before the holder replies, and need more time.
         let timeout = match &action {
             MemberAction::Stop { grace } => grace.saturating_add(timeouts::HOLDER_REPLY),
             MemberAction::CopyDisk { .. } => timeouts::HOLDER_SAVE,
@@ -131,7 +133,9 @@ impl Client {
         expect_reply!(reply, Reply::Saved(plans) => plans)
     }
 
-    /// Runs `prepare` and then saves the members. The holder is told first, so that it can copy memory in the meantime.
+    /// Runs `prepare`, which gets the running guests ready for a snapshot, and then saves the members. The holder is
+    /// told first, so that it can copy memory in the meantime. One connection thus carries two exchanges: the request
+    /// and its acknowledgement, and after `prepare`, the go-ahead and the result.
     pub(crate) async fn save_after(
         &self,
         members: Vec<SavePlan>,
@@ -272,7 +276,7 @@ impl Client {
     }
 }
 
-/// Keeps a fault active until it is dropped. A fault that was kept stays active even then.
+/// Keeps a fault active until it is dropped. After `Client::keep_fault`, the fault stays active even then.
 #[derive(Debug)]
 pub(crate) struct FaultHold {
     pub id: u64,
@@ -322,6 +326,7 @@ impl Hold {
 
     /// Waits until a member's VMM exits. Returns an error if the holder has died. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<MemberEnded> {
+        // The message may be of two types, so parse it as plain JSON first.
         let message = match self.frames.receive::<Value>().await {
             Ok(Some(message)) => message,
             Ok(None) => return Err(holder_died(None)),

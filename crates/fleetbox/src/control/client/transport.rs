@@ -65,6 +65,7 @@ impl Client {
             Ok(None) => Ok(()),
             Err(e) => Err(e),
         };
+        // The effect has already begun, and still ends with the connection, so this is no reason to fail.
         if let Err(e) = sent {
             log::debug!("the holder cannot watch for the exit of this process: {e}");
         }
@@ -77,7 +78,9 @@ impl Client {
         envelope: &Envelope,
         fd: Option<BorrowedFd<'_>>,
     ) -> Result<Option<(Reply, Frames)>> {
-        // Two releases speak protocol 1, and they need different translations. The status reply tells them apart.
+        // Two releases speak protocol 1, and they need different translations. The status reply tells them apart. It is
+        // parsed as plain JSON, because the earlier release leaves out fields, and the translation looks for one of
+        // those. Anything but a status means that the holder rejects this protocol too.
         let mut frames = self.dial().await?;
         let status: Value =
             exchange(&mut frames, &released::status_request(), None, &self.socket).await?;

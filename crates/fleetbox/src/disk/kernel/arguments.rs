@@ -73,10 +73,12 @@ pub(crate) fn command_line(
     if arch == Arch::Aarch64 {
         own_args.push(LOG_CRASHES);
     }
+    // TCG is QEMU's CPU emulator.
     if accel == Accel::Tcg {
         own_args.extend(EMULATED_BOOT_ARGS);
         if crate::base::env::without_aslr() {
-            // QEMU translates a library's code again for each address at which a process maps it.
+            // With `FLEETBOX_ASLR=off`, stop randomizing addresses. That saves time, because QEMU translates a
+            // library's code again for each address at which a process maps it.
             own_args.push("norandmaps");
         }
         if arch == Arch::X86_64 {
@@ -84,6 +86,7 @@ pub(crate) fn command_line(
         }
     }
 
+    // These are the names in `fleetbox.omit=`. They only remove fleetbox's own arguments, not the image's.
     let mut omitted: Vec<&str> = omitted_arguments(added_args).collect();
     // The caller's arguments usually win because they come last. But Debian's initrd skips fsck if any `fsck.mode` says
     // so, which means that ours has to go.

@@ -67,6 +67,7 @@ fn append_caches(mut initrd: Vec<u8>, booted: &dyn ImageDisk) -> Result<Option<V
 }
 
 /// Whether this is an uncompressed initrd from initramfs-tools, without a hook of its own that ours would overwrite.
+/// Other tools do not source the hook. The `ORDER` file, a list of boot scripts, identifies initramfs-tools.
 fn can_add_hook(initrd: &[u8]) -> bool {
     // A cpio archive stores each path as plain text with a final NUL, so a byte search finds it.
     let has_file = |path: &str| memmem::find(initrd, format!("{path}\0").as_bytes()).is_some();
@@ -92,6 +93,8 @@ fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
                 }
 
                 let path = format!("{dir}/{name}");
+                // A directory without the marker is not archived, but is still searched, because caches may lie below
+                // it.
                 if path.contains(location.marker) {
                     append_entry(&mut archive, root, &path)?;
                 }
@@ -104,7 +107,8 @@ fn archive_caches(root: &ImageVolume<'_>) -> Result<Option<Vec<u8>>> {
         }
     }
 
-    // The walk skips whatever it cannot read, so ask whether the archive is complete.
+    // `list_dir` and `inode` treat whatever they cannot read as missing, and only remember the error. Report it now,
+    // rather than return an incomplete archive.
     if let Some(error) = root.take_error() {
         return Err(error);
     }

@@ -170,7 +170,8 @@ pub(super) fn write(dir: &Path, infos: &ModuleInfos) -> Result<()> {
         ("modules.dep.bin", build_index(dep_rows)),
         ("modules.alias.bin", build_index(alias_rows)),
         ("modules.builtin.bin", build_index(builtin_rows)),
-        // These two exist, but stay empty.
+        // libkmod expects these two indexes as well. They stay empty, because neither the modules' symbols nor the
+        // aliases of built-in drivers are collected here.
         ("modules.symbols.bin", build_index(Vec::new())),
         ("modules.builtin.alias.bin", build_index(Vec::new())),
     ] {
@@ -268,7 +269,8 @@ fn write_node(file: &mut Vec<u8>, rows: &[IndexRow], depth: usize) -> u32 {
     let value_count = rows.partition_point(|row| row.key.len() == prefix_end);
     let (value_rows, child_rows) = rows.split_at(value_count);
 
-    // Write the children first, because this node contains their offsets.
+    // Write the children first, because this node contains their offsets. The byte that selects a child is implied by
+    // its position, so the child's own prefix starts one byte later.
     let next_byte = |row: &IndexRow| row.key.as_bytes()[prefix_end];
     let mut children: BTreeMap<u8, u32> = BTreeMap::new();
     for group in child_rows.chunk_by(|a, b| next_byte(a) == next_byte(b)) {

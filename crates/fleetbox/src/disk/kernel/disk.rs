@@ -58,7 +58,9 @@ pub(super) enum DiskReadError {
 }
 
 impl DiskReadError {
-    /// Whether a retry might succeed. Such an error is the host's fault, and says nothing about the image.
+    /// Whether a retry might succeed. Such an error is the host's fault, and says nothing about the image. It must
+    /// therefore not be cached as the result for that image. An unexpected end of file does not count, because it means
+    /// that the image is too short.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Io(error) => error.kind() != io::ErrorKind::UnexpectedEof,

@@ -20,7 +20,8 @@ pub(super) fn parse_bls(text: &str) -> Option<BootEntry> {
         match key {
             "linux" => entry.kernel = unquote(value.trim()),
             "initrd" => {
-                // Use the last file. Fedora appends GRUB variables, which have no value here.
+                // Only one initrd can be booted, so use the last file, which follows any early microcode. Fedora
+                // appends GRUB variables, which have no value here.
                 let mut files = value.split_whitespace().filter(|word| !word.starts_with('$'));
                 entry.initrd = files.next_back().map(unquote);
             }
@@ -61,7 +62,7 @@ fn is_kept(arg: &str) -> bool {
         "BOOT_IMAGE",
         "initrd",
         "init",
-        // Nobody could log in to the guest unless cloud-init runs and reads fleetbox's seed.
+        // Nobody could log in to the guest unless cloud-init runs and reads the configuration that fleetbox gives it.
         "cloud-init",
         "ci.datasource",
         "ci.di.policy",
@@ -96,6 +97,7 @@ pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
         let order = match (take_number(&mut a), take_number(&mut b)) {
             // A number may be too long for any integer type. Without leading zeros, the longer one is the larger.
             (Some(x), Some(y)) => x.len().cmp(&y.len()).then_with(|| x.cmp(y)),
+            // A number sorts after any other byte, and after the end of the text.
             (Some(_), None) => Ordering::Greater,
             (None, Some(_)) => Ordering::Less,
             (None, None) => take_byte_rank(&mut a).cmp(&take_byte_rank(&mut b)),

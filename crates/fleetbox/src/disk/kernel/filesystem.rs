@@ -2,7 +2,8 @@
 //!
 //! [`ImageVolume`] wraps the ext4 reader for code that probes many paths, such as the search for a kernel. An image may
 //! boot even though part of it is damaged, so a probe treats an unreadable file as missing. The first such error is
-//! kept, and the caller reports it if the whole search fails. Only `read` and `copy` return errors directly.
+//! kept, and the caller reports it if the whole search fails. Only `read` and `copy` return errors directly. They are
+//! for files that the caller has already chosen, and has no alternative to.
 
 use std::cell::RefCell;
 
@@ -55,7 +56,8 @@ pub(super) struct ImageVolume<'a> {
     ext4: Ext4<'a>,
     /// How error messages refer to the disk, such as "the image debian-12".
     disk_name: String,
-    /// The first error that a probe has swallowed.
+    /// The first error that a probe has swallowed. Later ones may only follow from it, as when the limit on reading
+    /// this disk has been reached.
     first_error: RefCell<Option<DiskReadError>>,
 }
 

@@ -30,7 +30,8 @@ pub(super) struct FoundBoot<'a> {
     pub initrd: Option<String>,
     /// The root device, followed by the image's own arguments.
     pub cmdline: String,
-    /// Why fleetbox could not log in to this system, as a phrase such as "has no bash".
+    /// Why fleetbox could not log in to this system, as a phrase such as "has no bash". It is not an error here,
+    /// because only a new image is refused for it, and not the disk of an existing VM.
     pub login_obstacle: Option<String>,
 }
 
@@ -77,6 +78,7 @@ pub(super) fn find_boot<'a>(
                 Ok(volume) => volumes.push((volume, partition)),
                 Err(error) => read_error = Some(error),
             },
+            // This is only remembered for the error, in case no ext4 partition turns out to be the root.
             Some(other) => unsupported_file_system = Some(other),
             None => {}
         }
@@ -88,6 +90,7 @@ pub(super) fn find_boot<'a>(
         return Err(read_error.unwrap_or_else(|| no_root_error(disk_name, unsupported_file_system)));
     };
     let (root, root_partition) = &volumes[root_index];
+    // These depend on the root, wherever the kernel is found. Compute them now, as the search consumes `volumes`.
     let root_args = root_args(root, root_partition);
     let login_obstacle = find_login_obstacle(root);
 

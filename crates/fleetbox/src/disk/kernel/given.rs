@@ -3,6 +3,9 @@
 //! A kernel that is truncated, built for another architecture or missing a driver would only fail during the boot, so
 //! these problems are reported beforehand. The VM boots from its own copies, which stay the same if the caller rebuilds
 //! the kernel. The caller's files are never modified.
+//!
+//! Here an *initrd* is one that the caller supplies, and an *initramfs* is one that fleetbox generates instead. A VM
+//! has at most one of the two, under the same file name.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -26,7 +29,7 @@ use crate::sys::nofollow;
 
 /// The size limit for a caller's file. A vmlinux with debugging information can be nearly this large.
 const BYTES_MAX: u64 = 2 << 30;
-/// Without these configuration options, a guest finds no disk, no cloud-init seed or no network.
+/// Without these configuration options, a guest finds no disk, no cloud-init configuration or no network.
 const REQUIRED_OPTIONS: [&str; 7] =
     ["VIRTIO_PCI", "VIRTIO_BLK", "VIRTIO_NET", "VFAT_FS", "DEVTMPFS", "UNIX", "INET"];
 /// A kernel needs at least one of these options to mount its root.
@@ -63,7 +66,7 @@ pub(crate) fn link(kernel: &KernelSpec, from: &AddedPaths, to: &AddedPaths) -> R
 }
 
 /// Checks the caller's kernel, and writes it with the caller's initrd or the generated `initramfs` to `paths`. The
-/// directory must not be in use yet.
+/// directory must not be in use yet. `state` locates the state directory, whose cache all VMs share.
 pub(crate) fn copy(
     state: &Paths,
     spec: &VmSpec,
@@ -104,7 +107,8 @@ fn copy_kernel(
     let cached_vmlinux =
         if spec.kernel.lean { cache_bootable_vmlinux(state, source, &kernel)? } else { None };
 
-    // With an initramfs the drivers may be modules, and they were checked when it was generated.
+    // With an initramfs the drivers may be modules, and they were checked when it was generated. Without one, the only
+    // evidence is the configuration that some kernels embed. A kernel that lacks it passes unchecked.
     if !has_initramfs && let Some(config) = find_config(&kernel, cached_vmlinux.as_deref())? {
         let missing = missing_options(&config, &spec.kernel);
         if !missing.is_empty() {
@@ -142,7 +146,7 @@ fn missing_options(config: &str, kernel: &KernelSpec) -> Vec<&'static str> {
 
     let mut missing = Vec::new();
     for option in REQUIRED_OPTIONS {
-        // The seed of a lean boot is a script, not a FAT file system.
+        // The *seed* is the drive that configures a guest. For a lean boot it is a script, not a FAT file system.
         let is_needed = !kernel.lean || option != "VFAT_FS";
         if is_needed && !is_available(option) {
             missing.push(option);

@@ -22,6 +22,7 @@ use std::collections::HashMap;
 use super::entry::BootEntry;
 
 /// The limit on the total length of all variable expansions. Without it, repeating `a=$a$a` would exhaust the memory.
+/// Beyond the limit, variables expand to nothing.
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
 /// The deepest level of submenus in which the default is looked for.
 const SUBMENUS_MAX: usize = 8;
@@ -80,6 +81,7 @@ impl GrubMenu {
                     open_blocks.push(GrubBlock::Item(menu.items.len()));
                     menu.items.push(MenuItem::new(parent, arguments));
                 }
+                // Track any other block too, so that its `}` does not close a menu item.
                 [.., "{"] => open_blocks.push(GrubBlock::Ignored),
                 // Only commands at the top level are run. GRUB runs the others later, if at all.
                 [name, arguments @ ..] => match enclosing {
@@ -108,6 +110,7 @@ impl GrubMenu {
             if let Some(entry) = &self.items[index].boot_entry {
                 return Some(entry);
             }
+            // Descend into the submenu. An entry for another system has no children, so the next lookup ends the loop.
             parent = Some(index);
             path = rest;
         }

@@ -1,4 +1,5 @@
 //! Generates the smallest kernel that a VMM will load. It only halts, and is used to test whether a VMM can start.
+//! cloud-hypervisor needs it for that test, because it has no built-in firmware to run instead.
 //!
 //! The file has just enough of a header to be accepted. `header` describes the formats.
 

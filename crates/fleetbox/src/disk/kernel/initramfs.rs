@@ -262,6 +262,7 @@ pub(crate) fn for_kernel(
 ) -> Result<Option<Vec<u8>>> {
     let budget = ReadBudget::new();
     let (root, found_device) = find::open_root(image, &budget).unzip();
+    // If neither the caller nor the image has modules for this kernel, its drivers must be built in.
     let modules = match (given_modules, root) {
         (Some(given_modules), _) => given_modules,
         (None, Some(root)) => {
@@ -283,7 +284,8 @@ pub(crate) fn for_kernel(
     if !device.starts_with("/dev/") {
         return Ok(None);
     }
-    // The caller's own kernel gets no initramfs that would have nothing to load or hide.
+    // A kernel that the caller supplies gets no initramfs that would have nothing to load or hide. The image's own
+    // kernel gets one even then, because it would otherwise boot with the image's full initrd.
     if spec.kernel.file.is_some() && modules.is_empty() && overrides.is_empty() {
         return Ok(None);
     }
@@ -304,6 +306,8 @@ fn build_archive(
         if kernel.lean { "/bin/sh" } else { kernel.argument("init").unwrap_or("/sbin/init") };
     let mut init = InitProgram::new(spec.arch);
 
+    // A module that fails to load only causes a warning, because many of them are optional. If it was needed for the
+    // root, the mount below fails and ends the boot.
     for module in modules {
         let parameters = init.add_data(kernel.module_parameters(&module.name));
         let code = init.add_data(&module.code);

@@ -39,6 +39,7 @@ pub(super) fn decompress(initrd: &[u8]) -> Option<Vec<u8>> {
 
     let mut content = early.to_vec();
     append_decompressed(compressed, &mut content)?;
+    // If the result is no cpio archive, the layout is unknown, and the original is left to the guest's kernel.
     if is_cpio(&content[early_bytes..]) { Some(content) } else { None }
 }
 
@@ -48,6 +49,7 @@ fn append_decompressed(compressed: &[u8], content: &mut Vec<u8>) -> Option<()> {
     let decoder: Box<dyn Read> = if compressed.starts_with(&GZIP_MAGIC) {
         Packing::Gzip.unpacked(compressed).ok()?
     } else if compressed.starts_with(&ZSTD_MAGIC) {
+        // `Packing::Zstd` would allow a window of 128 MiB, on top of the output.
         let mut decoder = zstd::stream::read::Decoder::with_buffer(compressed).ok()?;
         decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).ok()?;
         Box::new(decoder)

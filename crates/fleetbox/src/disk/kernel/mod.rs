@@ -221,6 +221,7 @@ fn extract_from_image(paths: &Paths, dir: &Path, image: &CachedImage) -> Result<
         if !may_boot_with_loader(&error, &partitions) {
             return Err(error);
         }
+        // Cache this outcome too, so that later starts go straight to the boot loader without another search.
         write_cache_dir(dir, |_| Ok(KernelRecord::for_loader(error.message())))?;
     }
 
@@ -263,8 +264,13 @@ pub(crate) fn check_loader(paths: &Paths, image: &CachedImage, firmware: Firmwar
 ///
 /// A direct boot bypasses the boot loader, so without this a guest's kernel upgrade or new kernel arguments would have
 /// no effect. A new kernel is extracted into the VM's directory. Nothing may write to the disk during this call.
+///
+/// `plan` holds the settings with which the VMM is about to start. Its kernel is normally the image's, from the cache
+/// that all VMs of that image share.
 pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
     let Boot::Kernel { kernel: planned_kernel, .. } = &plan.boot else { return Ok(None) };
+    // The VM has a kernel, initrd or modules from the caller, or boots without systemd and cloud-init. Such a VM stays
+    // on its kernel, whatever the guest installs.
     if plan.keeps_kernel {
         return Ok(None);
     }
@@ -292,7 +298,8 @@ pub(crate) fn for_vm(plan: &BootPlan) -> Result<Option<Boot>> {
     };
 
     // A *stamp* is a fingerprint of the files' inodes, so comparing stamps avoids reading the files. The files are
-    // usually the ones in the plan, or were extracted for an earlier boot of this VM.
+    // usually the ones in the plan (`planned_dir`), or were extracted for an earlier boot of this VM (`vm_dir`). New
+    // ones go into `vm_dir`, because other VMs may boot from `planned_dir`.
     let stamp = found.stamp();
     let is_current = |dir: &Path| read_record(dir).is_some_and(|record| record.stamp == stamp);
     let vm_dir = member.own_kernel();

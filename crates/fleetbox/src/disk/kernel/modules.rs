@@ -89,6 +89,9 @@ pub(super) fn identify_build(path: &str, module: &[u8]) -> Option<ModuleBuild> {
 
 /// Selects and reads the early modules for a VM. `read` reads a file by its path within a module directory, which must
 /// contain a `modules.dep`.
+///
+/// A *required* driver that the kernel lacks is an error. The *wanted* modules, which include the required ones, are
+/// loaded if they exist and the caller's kernel arguments do not blacklist them.
 pub(super) fn select_early(
     spec: &VmSpec,
     read: impl Fn(&str) -> Result<Vec<u8>>,
@@ -159,7 +162,7 @@ fn required_modules(spec: &VmSpec) -> Vec<&str> {
     names.push(spec.kernel.root_type());
     // A lean boot skips systemd and cloud-init.
     if !spec.kernel.lean {
-        // The cloud-init seed is a FAT file system.
+        // cloud-init reads its configuration from a drive with a FAT file system.
         names.push("vfat");
     }
     names
@@ -175,6 +178,7 @@ fn wanted_modules(spec: &VmSpec) -> Vec<&str> {
     }
     names.push("virtio_console");
 
+    // The checksum modules come first. They are only soft dependencies of these drivers, so `modules.dep` omits them.
     for disk in &spec.disks {
         let drivers: &[&str] = match disk.bus {
             Bus::Virtio => &[],

@@ -45,6 +45,7 @@ pub(super) fn unpack_kernel(mut file: Vec<u8>) -> Result<Vec<u8>, String> {
         file.as_slice()
     } else if file.starts_with(DOS_MAGIC) && file.get(ZBOOT_IMAGE_TYPE) == Some(b"zimg") {
         let payload = parse_zboot(&file).ok_or("is truncated")?;
+        // `zstd22` is the kernel build's name for zstd at level 22.
         if !matches!(payload.compression, b"gzip" | b"zstd" | b"zstd22") {
             let name = payload.compression.escape_ascii();
             return Err(format!("is compressed with \"{name}\", not gzip or zstd"));
@@ -56,8 +57,8 @@ pub(super) fn unpack_kernel(mut file: Vec<u8>) -> Result<Vec<u8>, String> {
     decompress_stream(compressed).ok_or_else(|| "cannot be decompressed".to_owned())
 }
 
-/// Returns the kernel in an EFI stub, unless the stub also contains an initrd. Ubuntu's stub only adds device trees, so
-/// it can be left out. A stub with an initrd is more than a kernel.
+/// Returns the kernel in an EFI stub. Ubuntu's stub only adds device trees, so it can be left out. A stub that also
+/// contains an initrd gives `None` and stays whole, because unwrapping it would lose that initrd.
 fn kernel_in_efi_stub(file: &[u8]) -> Option<&[u8]> {
     if pe_section(file, *b".initrd\0").is_some() {
         return None;

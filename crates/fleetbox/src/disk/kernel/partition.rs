@@ -77,7 +77,8 @@ pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
     disk.read_exact_at(&mut sectors, 0)?;
     let (boot_sector, gpt_header) = sectors.split_at(SECTOR_BYTES as usize);
 
-    // Try the GPT first, because a disk with a GPT also has an MBR.
+    // Try the GPT first, because a disk with a GPT also has an MBR. A table that yields no partitions counts as absent,
+    // so a file system that fills the whole disk is found even if its first sector has the MBR signature.
     let mut partitions = Vec::new();
     if gpt_header.starts_with(gpt::SIGNATURE) {
         partitions = parse_gpt(disk, gpt_header)?;
@@ -95,6 +96,7 @@ pub(super) fn read(disk: &dyn ImageDisk) -> std::io::Result<Vec<Partition>> {
         });
     }
 
+    // Filter last, so that a truncated disk whose partitions are all dropped is not mistaken for one without a table.
     partitions.retain(|partition| {
         let end = partition.offset_bytes.checked_add(partition.length_bytes);
         partition.length_bytes > 0 && end.is_some_and(|end| end <= disk_bytes)

@@ -74,8 +74,8 @@ impl Ext4<'_> {
         // The nearest entry after `logical` on any level. If `logical` is in a hole, the hole ends there.
         let mut next_mapped = FILE_BLOCKS_MAX;
         loop {
-            // A forged node could point back to an ancestor. Requiring each child to be exactly one level deeper ends
-            // the descent after a few steps.
+            // A forged node could point back to an ancestor. Requiring each child's `depth` to be exactly one less than
+            // its parent's ends the descent after a few steps.
             let node = parse_node(&node_bytes)?;
             if node.depth > DEPTH_MAX || expected_depth.is_some_and(|depth| depth != node.depth) {
                 return Err(DiskReadError::Damaged("an extent tree is invalid"));
@@ -87,6 +87,7 @@ impl Ext4<'_> {
             if let Some(next) = later.first() {
                 next_mapped = next_mapped.min(first_logical_block(next));
             }
+            // A run must never be empty, even in a forged tree with unsorted entries, or a reader would not advance.
             let hole = BlockRun { first: None, blocks: next_mapped.saturating_sub(logical).max(1) };
             let Some(entry) = earlier.last() else { return Ok(hole) };
             if node.depth == 0 {

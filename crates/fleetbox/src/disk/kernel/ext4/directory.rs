@@ -42,6 +42,7 @@ impl Ext4<'_> {
         let mut links_followed = 0;
 
         while let Some(name) = pending.pop() {
+            // `resolved` contains no followed links, so dropping its last item gives the real parent directory.
             if name == b".." {
                 resolved.pop();
                 continue;
@@ -62,6 +63,8 @@ impl Ext4<'_> {
                 return Err(DiskReadError::Damaged("a path contains too many symbolic links"));
             }
             let target = self.read_link(&inode)?;
+            // The link itself is not added to `resolved`, so a relative target starts at the link's directory. An
+            // absolute one starts at the root of this file system, never the host's.
             if target.starts_with(b"/") {
                 resolved.clear();
             }

@@ -136,6 +136,7 @@ impl<'a> JournalReader<'a> {
         if be32(&bytes, H_MAGIC) != MAGIC || block_bytes != ext4.block_bytes {
             return Err(DiskReadError::Damaged("its journal header is invalid"));
         }
+        // This is the position of the oldest transaction. The kernel sets it to 0 when nothing needs replaying.
         let start = be32(&bytes, S_START);
         if start == 0 {
             return Ok(None);
@@ -157,6 +158,8 @@ impl<'a> JournalReader<'a> {
         Ok(Some(Self { ext4, inode, features, ring, position: start, remaining_blocks, sequence }))
     }
 
+    /// Reads the log from its oldest transaction on. Each one's changes are collected separately, and only enter the
+    /// result at its commit block. Checksums are skipped, not verified.
     fn read(mut self) -> Result<JournalOverlay, DiskReadError> {
         let mut overlay = BTreeMap::new();
         let mut transaction = Transaction::default();
@@ -203,7 +206,7 @@ impl<'a> JournalReader<'a> {
     }
 
     /// Adds a descriptor block's tags to the transaction, and moves past the copies that follow it without reading
-    /// them.
+    /// them. Each tag is charged to the disk's read budget, so that a forged journal cannot exhaust the memory.
     fn read_descriptor(
         &mut self,
         block: &[u8],

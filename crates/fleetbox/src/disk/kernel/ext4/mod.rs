@@ -330,7 +330,8 @@ impl<'a> Ext4<'a> {
         self.read_block(block, (offset % block_bytes) as usize, buffer)
     }
 
-    /// Reads from a block, or from the journal's copy of it if there is one.
+    /// Reads from a block, or from the journal's copy of it if there is one. `buffer` may extend into the following
+    /// blocks only if the journal replaces none of the blocks read.
     fn read_block(
         &self,
         block: u64,
@@ -354,6 +355,7 @@ impl<'a> Ext4<'a> {
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<usize, DiskReadError> {
+        // These features are refused per file and not in `open`, so that the other files stay readable.
         if inode.flags & ENCRYPT_FL != 0 {
             return Err(DiskReadError::Unsupported("encrypted files"));
         }

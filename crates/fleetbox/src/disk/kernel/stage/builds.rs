@@ -28,8 +28,9 @@ pub(super) fn identify_kernel(paths: &Paths, source: &Path, file: &Path) -> Resu
     })
 }
 
-/// Identifies the modules that the guest gets once `sets` are merged. The sets from index `first_added` on are the
-/// caller's additions to the kernel's own modules.
+/// Identifies the modules that the guest gets once `sets`, one for each package or directory, are merged. The sets from
+/// index `first_added` on are the caller's additions to the kernel's own modules. They are marked, because the health
+/// check examines every addition, but of the kernel's many modules only those that were loaded.
 pub(super) fn identify_modules(
     paths: &Paths,
     sets: &[ModuleSet],
@@ -63,7 +64,8 @@ pub(super) fn identify_modules(
 }
 
 fn identify_set(set: &ModuleSet, cancel: &Cancel) -> Result<Vec<GivenModule>> {
-    // A package's modules were already scanned when it was unpacked.
+    // A package's modules were already scanned when it was unpacked. They get no stamp, because their files are copies
+    // in the cache, which a rebuild would not touch.
     if set.kind == SetKind::Package {
         let builds = set.infos(cancel)?.into_values().map(|info| info.build);
         let to_module =

@@ -24,7 +24,8 @@ use crate::sys::nofollow;
 
 /// Increment this when the content of the directories changes, so that an earlier release's directories are not used.
 const LAYOUT_VERSION: u32 = 3;
-/// How long after its last use a directory is kept if its source has changed.
+/// How long after its last use a directory is kept if its source has changed. Nothing locks a directory, so it cannot
+/// be removed at once: another start may still be reading it.
 const OUTDATED_KEPT_FOR: Duration = Duration::from_mins(30);
 
 /// Returns the directory for these sources and this stamp. If it does not exist yet, `fill` writes its content.
@@ -40,6 +41,7 @@ pub(in crate::disk::kernel) fn cached_dir(
     let dir = paths.modules().join(format!("{family}-{version}"));
 
     if !dir.exists() {
+        // The current version is missing, so any other directory of this family is outdated.
         remove_unused(paths, Some(&family))?;
         let new_dir = create_staging_dir(&paths.modules())?;
         fill(new_dir.path())?;

@@ -47,8 +47,9 @@ struct ImageModules<'a> {
 
 impl StagedKernel {
     /// Completes the *staging*, which prepares the caller's kernel and modules, on the host that has the image.
-    /// `is_cold` means that the VM boots by itself, rather than being restored from a *golden snapshot*, a shared
-    /// snapshot of a first boot. In that case it is the first boot that uses the result.
+    ///
+    /// `is_cold` means that the VM boots by itself. Otherwise it is restored from a *golden snapshot*, a shared
+    /// snapshot of a first boot, and the result must suit the boot that creates that snapshot.
     pub(crate) fn fit_to_image(
         mut self,
         paths: &Paths,
@@ -57,6 +58,8 @@ impl StagedKernel {
         is_cold: bool,
         cancel: &Cancel,
     ) -> Result<Self> {
+        // `code` lists the caller's builds. If the image's own kernel is booted, `code.kernel` is `None` and
+        // `extends_image` is set. Without modules from the caller, there is nothing to reconcile.
         let Some(code) = &self.code else { return Ok(self) };
         let Some(source) = spec.modules() else { return Ok(self) };
 
@@ -79,6 +82,7 @@ impl StagedKernel {
         let budget = ReadBudget::new();
         let Some((root, dir)) = find_module_dir(&disk, &budget, &release) else {
             if spec.kernel.extends_image {
+                // The caller's modules are only additions, so the drivers for booting would be missing.
                 let message = format!("the image has no modules for its kernel {release}");
                 return Err(Error::refused(message, "specify the kernel as well"));
             }
@@ -89,6 +93,8 @@ impl StagedKernel {
 
         make_private_dir(&paths.modules())?;
         if spec.kernel.extends_image {
+            // Only now are both groups of modules known. So fill the modules drive, and select the *early* modules,
+            // which the initramfs loads before it mounts the root.
             let extension_dir = stock.build_extension(source, &self.added, &release)?;
             if has_initramfs {
                 let read = |path: &str| self.read_extended(&stock, &extension_dir, path);

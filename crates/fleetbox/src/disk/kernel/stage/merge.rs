@@ -39,6 +39,8 @@ pub(super) fn merge_sets(
 
     let sources: Vec<_> = sets.iter().map(|set| set.source.as_path()).collect();
     let mut stamp = sets.iter().map(ModuleSet::stamp).collect::<Result<String>>()?;
+    // The cached directory is reused while this *stamp* stays the same. The configuration is stored there, so it must
+    // be covered too.
     stamp += &String::from_utf8_lossy(config.unwrap_or_default());
     cached_dir(paths, &sources, &stamp, |dir| {
         match only_indexed_set {
@@ -76,6 +78,7 @@ fn combine(sets: &[ModuleSet], dir: &Path, cancel: &Cancel) -> Result<()> {
     for (index, set) in sets.iter().enumerate() {
         let names: BTreeSet<String> =
             set.files.iter().filter_map(|path| modules::name_from_path(path)).collect();
+        // Once an earlier set has supplied the kernel's list of built-in drivers, check each later set against it.
         if let Some(builtin_file) = files.get(BUILT_IN) {
             refuse_built_in(&set.source, &names, &given::read_allowing_empty(builtin_file)?)?;
         }

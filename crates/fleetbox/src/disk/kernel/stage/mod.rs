@@ -70,8 +70,8 @@ impl StagedKernel {
             return Ok(Self::default());
         };
         make_private_dir(&paths.modules())?;
-        // Under sudo, staging runs with the invoking user's rights. Opening the state directory gives that user the new
-        // cache directory.
+        // Under sudo, staging runs with the invoking user's rights, but root has just created the cache directory.
+        // Dropping the result of `open` hands root's files in the state directory over to that user.
         drop(paths.open()?);
         user::as_invoking(|| match spec.kernel.file {
             Some(_) => stage(paths, spec, source, cancel),
@@ -131,16 +131,20 @@ fn stage(paths: &Paths, spec: &VmSpec, source: &Path, cancel: &Cancel) -> Result
         cancel,
     };
     let mut missing_packages = packages.missing.clone();
+    // A *set* is the modules of one package, directory or file. `sets` come with the kernel, and `added_sets` from the
+    // caller's separate path. Take the configuration now, because the kernel's sets may be discarded below.
     let mut sets = sources.kernel_sets()?;
     let mut added_sets = sources.added_sets(&mut missing_packages)?;
     let config = first_config(sets.iter().chain(&added_sets))?;
 
     // If the caller's modules are a kernel's complete set, they replace the kernel's own instead of adding to them.
+    // Then no other package is needed either.
     if added_sets.iter().any(ModuleSet::is_complete) {
         sets = std::mem::take(&mut added_sets);
         missing_packages.clear();
     }
-    // A package's modules belong to the kernel, even if the caller names it separately, and there can be thousands.
+    // `added` lists single files, which are uploaded to a remote host and mounted over the image's builds. It leaves
+    // out packages: their modules belong to the kernel, even if named separately, and there can be thousands.
     let added = files_by_name(added_sets.iter().filter(|set| set.kind != SetKind::Package));
     let first_added = sets.len();
     sets.append(&mut added_sets);

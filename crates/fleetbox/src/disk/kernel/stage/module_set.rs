@@ -113,7 +113,8 @@ impl ModuleSet {
         Ok(Self::new(source, dir, files, SetKind::Unindexed))
     }
 
-    /// The modules that have been built in a kernel's tree, which may be none.
+    /// The modules that have been built in a kernel's tree, which may be none. Unlike `from_directory`, this leaves out
+    /// modules that the tree lists but has not built yet.
     pub(super) fn built_so_far(tree: &Path) -> Result<Self> {
         let has_list = tree.join("modules.order").exists();
         let mut files = if has_list { built_modules(tree)? } else { Vec::new() };
@@ -170,7 +171,8 @@ impl ModuleSet {
         depmod::scan(&self.dir, &self.files, cancel)
     }
 
-    /// A text that changes whenever one of the files does.
+    /// A text that changes whenever one of the files does. It keys the cached results for this set, and is made from
+    /// metadata alone, so that an unchanged set is never read.
     pub(super) fn stamp(&self) -> Result<String> {
         let mut stamp = format!("{}\n", self.dir.display());
         for file in &self.files {

@@ -98,6 +98,7 @@ fn find_dependency<'a>(control: &'a ControlFile, prefix: &str) -> Option<&'a Dep
 fn find_sibling(named: &Package, wanted: &Dependency) -> Result<Option<Package>> {
     let dir = named.path.parent().unwrap_or(Path::new("/"));
     let list_failed = |e| Error::io("list", dir, e);
+    // The packages of one kernel build share a version, so by default prefer the version of the named package.
     let preferred_version = wanted.version.as_ref().unwrap_or(&named.control.version);
 
     let mut fallback = None;

@@ -4,6 +4,9 @@
 //! in each overlay from the top down. The first overlay that maps it supplies the data, and otherwise the base does.
 //! The caller lists the files, so the backing file names in the overlays are ignored.
 //!
+//! An overlay maps the disk in fixed-size *clusters*, through two levels of tables. Its *L1 table* points to *L2
+//! tables*, which have one entry for each cluster.
+//!
 //! This file only reads. [`WritableChain`] in `write` wraps a chain and writes to its top overlay.
 
 mod write;
@@ -43,7 +46,8 @@ struct Overlay {
 impl DiskChain {
     /// Opens `overlays`, listed from the top down, on the raw image `base`.
     ///
-    /// `base` comes from a record in the state directory `root`, so it is opened with [`nofollow::open_recorded`].
+    /// The path `base` comes from a record in the state directory `root`, whose owner could have put any path there. So
+    /// under sudo, [`nofollow::open_recorded`] opens a file outside `root` with only that user's permissions.
     pub(crate) fn open<'a>(
         root: &Path,
         base: &Path,
@@ -78,7 +82,8 @@ impl DiskChain {
     }
 
     /// Returns whether any of the top `overlay_count` overlays maps `disk_offset`, and a number of bytes from there on
-    /// for which the answer stays the same.
+    /// for which the answer stays the same. With that length, a caller can step through the disk range by range, and
+    /// skip what these overlays never changed.
     pub(crate) fn is_mapped_in_top(
         &self,
         overlay_count: usize,

@@ -3,7 +3,7 @@
 //! The first write to a cluster copies it into the overlay. New clusters are appended to the file, and none is ever
 //! freed or moved. Each one needs two pieces of metadata (QEMU's `docs/interop/qcow2.txt`):
 //!
-//! - An L2 entry, which maps a cluster of the disk to it.
+//! - An entry in an *L2 table*, which maps a cluster of the disk to it. The *L1 table* points to the L2 tables.
 //! - A *refcount* of 1, which marks it as in use. The *refcount table* points to *refcount blocks*, which hold one
 //!   count for each cluster of the file, including the clusters of the tables and blocks themselves.
 //!
@@ -161,7 +161,8 @@ impl WritableChain {
     fn set_zero_flag(&mut self, cluster_index: u64) -> io::Result<()> {
         let entry_offset = self.l2_entry_offset(cluster_index)?;
         let entry = self.read_entry(entry_offset)?;
-        // Clusters are never freed, so an allocated one stays in its entry for the next write to reuse.
+        // Clusters are never freed, so an allocated one stays in its entry for the next write to reuse. Only a cluster
+        // with `FLAG_COPIED` may be overwritten, so any other entry is cleared.
         let allocation = if entry & FLAG_COPIED == 0 { 0 } else { entry };
         self.write_entry(entry_offset, allocation | FLAG_ZERO)
     }
@@ -233,7 +234,8 @@ impl WritableChain {
         Ok(l2_offset)
     }
 
-    /// Appends a cluster to the file and sets its refcount to 1. Returns its file offset.
+    /// Appends a cluster to the file and sets its refcount to 1. Returns its file offset. Neither is synced yet: the
+    /// caller must sync before it makes a table point to the cluster.
     fn append_cluster(&mut self, content: &[u8]) -> io::Result<u64> {
         const ONE_REFERENCE: [u8; 2] = 1u16.to_be_bytes();
         loop {
@@ -247,6 +249,7 @@ impl WritableChain {
                 return Err(io::ErrorKind::StorageFull.into());
             }
 
+            // Usually the refcount block exists, and the loop ends here in its first iteration.
             let block_offset = self.read_entry(entry_offset)?;
             if block_offset != 0 {
                 self.file.write_all_at(content, file_offset)?;
