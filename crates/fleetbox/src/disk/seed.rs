@@ -33,6 +33,7 @@ pub(crate) fn read_user_data(path: &Path) -> io::Result<Value> {
     let mut text = String::new();
     volume.root_dir().open_file(USER_DATA)?.read_to_string(&mut text)?;
     let parts = MimeEntity::of(&text).parts().unwrap_or_default();
+    // fleetbox's part follows the caller's, so searching from the end passes over a caller's part with the same name.
     if let Some(own) = parts.iter().rfind(|part| part.filename() == Some(OWN_PART)) {
         text = String::from_utf8_lossy(&own.content().map_err(io::Error::other)?).into_owned();
     }

@@ -77,7 +77,8 @@ pub(crate) fn write(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes `start..end` read as zeros. Existing data is overwritten, and holes are skipped.
+/// Makes `start..end` read as zeros. Existing data is overwritten in small steps, and the holes between are skipped,
+/// because writing zeros into a hole would allocate space for it.
 pub(crate) fn clear(file: &File, mut start: u64, end: u64) -> io::Result<()> {
     while let Some(offset) = next_data(file, start, end)? {
         let length = (end - offset).min(HOLE_BYTES as u64);

@@ -102,6 +102,7 @@ impl WriteLogger {
             return Err(write_failed(io::ErrorKind::InvalidInput.into()));
         }
 
+        // Count the event before writing it, so that the file never exceeds a limit.
         self.entries += 1;
         self.bytes += SECTOR_BYTES + data.len() as u64;
         self.marks_bytes += text.len();
@@ -196,7 +197,8 @@ impl WriteLog {
             }
         }
 
-        // A recording without the end mark was cut short.
+        // Every complete recording ends with this mark. It is also missing if `finish` never ran, because the header
+        // then counts no entries.
         if events.pop_if(|last| last.mark() == Some(END_MARK)).is_none() {
             return Err(damaged());
         }

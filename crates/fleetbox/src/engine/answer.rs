@@ -15,7 +15,8 @@ use crate::control::client::{Hold, RecordingHold};
 use crate::model::record::VmRecord;
 use crate::ssh::Session;
 
-/// An exclusive or shared lock on a setup memo (see `test_runs`). Dropping it releases the lock.
+/// An exclusive or shared lock on a *setup memo*, the file in which a caller remembers the inputs of a cached test
+/// setup. Dropping it releases the lock.
 pub(crate) type MemoGuard = Box<dyn Send>;
 
 /// Keeps the resources that an engine acquired for its caller, such as locks, until it is dropped.
@@ -43,7 +44,8 @@ pub(crate) struct Launched {
     pub detached: bool,
     /// Identifies the start's login on the engine, so that a caller on another host can take it over.
     pub login: u64,
-    /// The session and hold that the start used. A local caller takes them over directly.
+    /// The start's SSH session, and its *hold*: the open connection that keeps the VM running. A local caller takes
+    /// them over directly.
     #[serde(skip)]
     pub live: Option<(Session, Hold)>,
 }
@@ -98,13 +100,14 @@ pub(crate) struct UnusableEntry {
 pub(crate) enum HostOffer {
     /// The host already has one of the VMs, or their cluster.
     Has,
-    /// The host has a golden snapshot that probably fits their configuration.
+    /// The host has a *golden snapshot*, a saved first boot, that probably fits their configuration.
     Golden,
     /// The host would have to boot them from scratch.
     Cold,
 }
 
-/// A recording of disk writes that is in progress. This process opened the file, and the holder fills it.
+/// A recording of disk writes that is in progress. This process opened the file, and the holder (the process that runs
+/// the VM) fills it.
 #[derive(Debug)]
 pub(crate) struct FileRecording {
     pub(super) hold: RecordingHold,

@@ -1,9 +1,13 @@
-//! The list of an engine's operations.
+//! The list of an engine's operations. An engine manages the VMs and images of one host, in this process or remotely.
 //!
-//! Each row declares a request on the wire and a method of [`Engine`], so the two cannot drift apart. The work is done and
-//! documented by the method of the same name in `local`. After the `=` comes the method of the remote engine that forwards it.
+//! Each row declares a request on the wire and a method of [`Engine`], so the two cannot drift apart. The work is done
+//! and documented by the method of the same name in `local`. After the `=` comes the method that forwards it to a
+//! remote engine. With `call`, the remote host releases whatever it acquired once it has answered. With `call_leased`,
+//! it keeps those locks and VMs until the caller drops the answer's *lease*.
 //!
-//! Engines also serve callers of release 34a6117, so a row may only gain optional arguments. `released` tests that.
+//! Engines also serve callers of release 34a6117, so a row may only gain optional arguments, which have a serde
+//! `default`. `released` tests that. An argument with `serde(skip)` is a live object, which only a local engine
+//! receives.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

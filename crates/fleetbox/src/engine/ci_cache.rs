@@ -28,6 +28,7 @@ pub struct CiCache {
 
 /// Describes the cache of the local state directory.
 pub fn ci_cache() -> Result<CiCache> {
+    // A CI job can only cache its own files, and a remote host keeps its images and snapshots itself.
     HostPool::from_env()?.require_local("describe the CI cache")?;
     let state = Paths::from_env()?.open()?;
     state.prepare_root()?;
@@ -39,7 +40,7 @@ pub fn ci_cache() -> Result<CiCache> {
     let arch = Arch::host();
     let (accel, _) = select::accel(arch);
     let mut key_parts = vec![BUILD.to_owned(), format!("{accel:?}"), maker::host(accel, arch)];
-    // A downloaded VMM is part of the cache, so only installed ones count.
+    // A downloaded VMM is part of the cache, so only installed ones count. `emulated` only serves to find QEMU here.
     let qemu = select::emulated(arch).ok().map(|choice| choice.program);
     let cloud_hypervisor = env::path(env::CLOUD_HYPERVISOR).or_else(|| which("cloud-hypervisor"));
     for program in qemu.iter().chain(&cloud_hypervisor) {

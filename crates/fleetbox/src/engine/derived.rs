@@ -95,7 +95,8 @@ fn last_existing_layer(paths: &Paths, keys: &[SafeFileName]) -> Option<(usize, S
 
 /// Stores the changes on the VM's disk as a layer, which the caller must have claimed.
 ///
-/// If the backend holds back writes, the disk file of a running VM is incomplete, so the caller must stop the VM first.
+/// Some VMMs, such as cloud-hypervisor, *hold back writes*: a write may only reach the disk file at the next flush.
+/// The file of a running VM is then incomplete, so the caller must stop the VM first.
 pub(super) async fn take(
     paths: &Paths,
     vm: &VmId,
@@ -133,12 +134,15 @@ pub(super) async fn take(
         step: plan.step,
         arch: record.spec.arch,
         disk_gib: record.spec.disk_gib,
+        // This merges files if the chain is longer than cloud-hypervisor can open.
         layers: layers::shorten(paths.root(), &record.image_path, &dir, chain).await?,
         file_sizes: crate::store::moved::file_sizes(&dir)?,
         image_path: record.image_path,
         image_stamp: record.image_stamp,
         created_at: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
     };
+    // The layer only becomes visible with `commit`, once its kernel is ready. The record is written first, so that if
+    // this process is killed, the cleanup knows which extracted kernel to remove.
     layer.write(paths)?;
 
     // If the steps left the kernel unchanged, link the files that were already extracted for the earlier image.
@@ -160,6 +164,7 @@ pub(super) async fn finish(
     let Some(layer) = Layer::find(paths, key) else { return Ok(None) };
     layer::mark_layer_used(paths, key)?;
     if let Some(name) = &name {
+        // Another image may have taken the name during the build.
         images::check_derived_name(paths, name)?;
         layer::set_name(paths, name, &layer)?;
     }

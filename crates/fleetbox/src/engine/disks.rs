@@ -1,7 +1,8 @@
 //! Attaches, detaches and grows the disks of a running VM.
 //!
 //! Each change is made in two places: in the VMM, through the holder process that runs it, and in the VM's record.
-//! Nothing here talks to the guest. An attached disk occupies *slots*, of which a VM has a fixed number.
+//! Nothing here talks to the guest. A VM has a fixed number of *slots* for extra disks, and an attached disk occupies
+//! one for each of its controllers.
 
 use super::launch::additions::make_disk;
 use super::launch::sources::Sources;
@@ -40,6 +41,8 @@ pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Resu
     all_disks.push(disk.clone());
     disk::check(&all_disks)?;
 
+    // A disk that is recorded as attached keeps its slots, and the holder ignores a disk that it already has. So
+    // repeating the call is harmless, and completes an attempt that failed after writing the record.
     let known_index = record.placed_disks.iter().position(|placed| placed.disk == *disk);
     let slots = match known_index.map(|index| &record.placed_disks[index]) {
         Some(placed) if placed.is_attached() => placed.slots.clone(),
@@ -65,6 +68,7 @@ pub(super) async fn attach(sources: Sources<'_>, vm: &VmId, disk: &Disk) -> Resu
 /// Detaches an extra disk and frees its slots. The disk stays in the record, so it can be attached again.
 pub(super) async fn detach(paths: &Paths, vm: &VmId, name: &Name) -> Result<()> {
     let (mut record, client, _lock) = lock_for_change(paths, vm).await?;
+    // The order is the reverse of `attach`: the slots must not look free while the disk is still in them.
     client.act(&vm.name, MemberAction::DetachDisk { name: name.clone() }).await?;
     for placed in &mut record.placed_disks {
         if placed.name == *name {
@@ -85,6 +89,7 @@ pub(super) async fn grow(paths: &Paths, vm: &VmId, disk_gib: u32) -> Result<()> 
             format!("choose a size from {current_gib} to {DISK_GIB_MAX} GiB"),
         ));
     }
+    // A durable disk, which loses unflushed writes in a power cut, is served over NBD. That protocol cannot resize.
     if record.spec.durable {
         let error = Error::new(ErrorKind::Unsupported, "a durable disk cannot grow");
         return Err(error.hint("create the VM with a larger disk"));

@@ -122,7 +122,8 @@ impl Engine {
         }
     }
 
-    /// Creates an SSH session for a VM, without connecting yet.
+    /// Creates an SSH session for a VM, without connecting yet. A caller that has no hold on the VM passes `watch`,
+    /// which cuts off the session's connections when the VM stops.
     pub(crate) fn session(
         &self,
         record: &VmRecord,
@@ -137,7 +138,8 @@ impl Engine {
         }
     }
 
-    /// Gives the caller a session and a hold for a VM that was just started. The start's lease must still be alive.
+    /// Gives the caller a session and a hold for a VM that was just started. The lease that the start returned must
+    /// still be alive, because it owns the start's own hold, which keeps the VM running until the new one is taken.
     pub(crate) async fn take_over(&self, vm: &mut Launched) -> Result<(Session, Hold)> {
         if let Some(live) = vm.live.take() {
             return Ok(live);
@@ -161,6 +163,9 @@ impl Engine {
     }
 
     /// Uploads the source of an extra disk, if the host is remote.
+    ///
+    /// `FromCaller`, here and below, marks a value that came from the caller's own input. No response can produce one,
+    /// so a hostile host cannot choose which files are uploaded.
     pub(crate) async fn send_disk(
         &self,
         disk: FromCaller<&Disk>,
@@ -209,7 +214,7 @@ impl Engine {
     }
 
     /// Forwards `listen` on the caller's host to a guest port, until the VM stops. The holder listens for a local VM,
-    /// and this process listens for a remote one.
+    /// and this process listens for a remote one. Only a `published` port may listen on an address other than loopback.
     pub(crate) async fn forward(
         &self,
         vm: VmId,

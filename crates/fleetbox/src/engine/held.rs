@@ -28,6 +28,8 @@ impl WatchedHold {
     /// Starts the watching task. It outlives the caller's runtime, because the VM may be used from another one.
     pub(crate) fn new(hold: Hold, vm: Name, session: &Session) -> Result<Self> {
         let socket = hold.socket()?;
+        // Inside this context, `moved` registers the connection with fleetbox's background runtime. The task only gets
+        // a weak reference to the session, so that it does not keep the SSH connections open.
         let _context = background::runtime().enter();
         let task = task::spawn(watch(hold.moved()?, vm, session.downgrade(), None));
         Ok(Self { socket, task: Some(task) })
@@ -121,6 +123,7 @@ impl UnheldVmWatch {
         self.has_ended.store(false, Ordering::Relaxed);
         let _context = background::runtime().enter();
         task::spawn(watch(hold.moved()?, self.vm.clone(), session, Some(self.has_ended.clone())));
+        // Only `retire` needs the task's handle, and this hold is never retired.
         *watched = Some(WatchedHold { socket, task: None });
         Ok(())
     }
@@ -128,7 +131,8 @@ impl UnheldVmWatch {
 
 /// Cuts off the session whenever the VM stops, and when the hold's connection ends.
 ///
-/// A [`UnheldVmWatch`] passes `has_ended`. The first stop then sets that flag, releases the hold and ends the watch.
+/// An [`UnheldVmWatch`] passes `has_ended`. The first stop then sets that flag, releases the hold and ends the watch,
+/// because even a hold without a VM would keep the holder alive after its VMs have stopped.
 async fn watch(mut hold: Hold, vm: Name, session: WeakSession, has_ended: Option<Arc<AtomicBool>>) {
     loop {
         let event = hold.next().await;

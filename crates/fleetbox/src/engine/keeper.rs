@@ -34,7 +34,8 @@ impl Engine {
     /// The path of the socket of this VM's keeper.
     ///
     /// Its name is a hash of everything that a caller and its keeper must agree on. A recreated VM has a new host key,
-    /// and so gets a new keeper. So does a rebuilt `fleetbox` executable, or another `FLEETBOX_GUEST_SILENCE`.
+    /// and so gets a new keeper. So does a rebuilt `fleetbox` executable, or another `FLEETBOX_GUEST_SILENCE`, which
+    /// sets the timeout of the keeper's connection.
     fn keeper_socket(&self, record: &VmRecord) -> Result<PathBuf> {
         let paths = Paths::from_env()?.open()?;
         let build_time = std::env::current_exe()?.metadata()?.mtime();
@@ -71,6 +72,8 @@ impl Engine {
                 .stdin(OwnedFd::from(UnixListener::bind(socket.path())?))
                 .stdout(Stdio::null())
                 .stderr(Stdio::null());
+            // The keeper outlives this command. So it must not keep inherited pipes open while someone waits for them
+            // to close, nor receive a Ctrl-C that is meant for this process group.
             crate::sys::fd::close_inherited_on_exec();
             command.process_group(0).spawn()?;
         }
@@ -120,12 +123,14 @@ impl Engine {
                     () = tokio::time::sleep_until(idle_deadline), if commands.is_empty() => return Ok(()),
                 };
 
-                // If the host was suspended, the guest's clock is behind. A new login corrects it.
+                // If the host was suspended, the guest's clock is behind. A new login corrects it, but dropping the old
+                // one would cut off any running commands.
                 let host_has_slept = sleep::slept_s() - slept_before_s >= sleep::SUSPEND_MIN_S;
                 if host_has_slept && commands.is_empty() {
                     session.reset();
                 }
 
+                // Whoever is served can run commands in the guest without a key, so other users are turned away.
                 let own_uid = rustix::process::geteuid().as_raw();
                 if caller.peer_cred().is_ok_and(|peer| peer.uid() == own_uid) {
                     commands.spawn(kept::socket::serve(session.clone(), caller));
@@ -137,7 +142,8 @@ impl Engine {
             idle = serve_until_idle => idle,
         };
 
-        // After `forget_keeper`, the path may belong to a newer keeper, whose socket must stay.
+        // Remove the socket before waiting for the remaining commands, so that new callers do not connect to a keeper
+        // that no longer accepts. After `forget_keeper`, the path may belong to a newer keeper, whose socket must stay.
         if path.metadata().is_ok_and(|socket| socket.ino() == own_inode) {
             optional::remove_file(&path)?;
         }

@@ -37,7 +37,8 @@ pub(crate) fn installation_key(paths: &Paths, kind: KeyKind) -> Result<Arc<KeyPa
     restore_public_key(&path, pair)
 }
 
-/// The public key that this installation logs in to the VM with.
+/// The public key that this installation logs in to the VM with. It has the type of the VM's host key, which was chosen
+/// to suit the guest: Ed25519, or ECDSA for a guest that may be in FIPS mode.
 pub(crate) fn login_key(root: &Path, vm: &VmRecord) -> Result<String> {
     Ok(installation_key(&Paths::at(root)?, KeyKind::of(&vm.host_key))?.public_openssh())
 }

@@ -19,6 +19,7 @@ pub(super) struct ClusterDecompressor {
     /// Used if there is no `host` decoder.
     bundled: ClusterDecoder,
     host: Option<HostDecoder>,
+    /// The compressed bytes of the current cluster. Only the decoders are reused; this is allocated anew each time.
     input: Vec<u8>,
 }
 

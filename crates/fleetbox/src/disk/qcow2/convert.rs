@@ -93,6 +93,7 @@ pub(crate) fn convert_chain(path: &Path, raw: &File, cancel: &Cancel) -> Result<
 
 /// Opens one file of a chain. Links are refused, because they could lead out of the image's directory.
 fn open_without_symlink(path: &Path) -> Result<File> {
+    // Without `NONBLOCK`, opening a FIFO would wait for a writer forever.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     nofollow::open_untrusted_file(path, flags).map_err(|e| Error::io("open the image", path, e))
 }
@@ -105,12 +106,16 @@ fn apply_image(
     mut progress: impl FnMut(u64, u64),
     cancel: &Cancel,
 ) -> Result<()> {
+    // A first pass over the tables finds out how much data the image holds, so that one that is too large is refused
+    // before it has used any space. The workers read the L2 tables again instead of keeping them all in memory.
     let l1_table = table::read_l1(source, header)?;
     let total_bytes = table::mapped_bytes(source, header, &l1_table, || cancel.check())?;
     let action = format!("unpack the image {}", source.path.display());
     space::check_room(raw, source.path, &action, total_bytes)?;
     raw.set_len(header.disk_bytes()).map_err(|e| source.write_failed(e))?;
 
+    // A chunk holds at least one cluster, and stays within one L2 table so that one read gets all its entries. Chunks
+    // do not overlap, so they can be written in any order.
     let l2_entries = header.l2_entries();
     let clusters_per_chunk = (CHUNK_BYTES >> header.cluster_bits).clamp(1, l2_entries);
     let queue = Mutex::new(split_into_chunks(l1_table, l2_entries, clusters_per_chunk));
@@ -187,7 +192,8 @@ impl Chunk {
         let mut disk_offset = first_cluster << header.cluster_bits;
         let mut data_bytes = 0;
 
-        // Clusters that are adjacent on the disk are usually adjacent in the file, so one read gets a whole run.
+        // Clusters that are adjacent on the disk are usually adjacent in the file, so one read gets a whole run. A
+        // compressed cluster is always a run by itself.
         for run in ranges.chunk_by(MappedRange::continues_into) {
             let run_bytes: usize = run.iter().map(|range| range.bytes).sum();
             let data = &mut buffer[..run_bytes];

@@ -97,7 +97,8 @@ impl QcowHeader {
         Ok(header)
     }
 
-    /// Reads the header of an image that may have a backing file.
+    /// Reads the header of an image that may have a backing file. This also reads VMs' own disks, which may be larger
+    /// than any image, so only `SIZE_BYTES_MAX` applies.
     pub(super) fn read_overlay(source: &QcowSource<'_>) -> Result<Self> {
         // The extra bytes hold `compression_type` and its padding. A short file leaves the end of the buffer zero.
         let mut bytes = [0u8; HEADER_V3_BYTES + 8];
@@ -218,6 +219,7 @@ fn check_v3_features(source: &QcowSource<'_>, bytes: &[u8]) -> Result<Compressio
     if header_bytes < HEADER_V3_BYTES {
         return Err(source.damaged("its header is too short"));
     }
+    // If the header ends before this field, the byte at its offset belongs to whatever follows the header.
     let compression_type = match bytes.get(field::COMPRESSION_TYPE) {
         Some(&value) if header_bytes > field::COMPRESSION_TYPE => value,
         _ => COMPRESSION_DEFLATE,

@@ -196,12 +196,15 @@ pub(super) fn mapped_bytes(
     }
 
     let cluster_bytes = header.cluster_bytes() as u64;
+    // The entries give compressed lengths only in whole sectors, which neighboring streams share, so their sum can
+    // exceed the length of a valid file. Each stream is instead charged the least that it can occupy.
     let smallest_stream_bytes = match header.compression {
         // Deflate compresses by a factor of 1032 at most.
         Compression::Deflate => (cluster_bytes / 1032).max(4),
         // A magic number, a frame header, and one block with one repeated byte.
         Compression::Zstd => 10,
     };
+    // The length is rounded up because the file's last cluster may end early.
     if plain_bytes > source.length_bytes.next_multiple_of(cluster_bytes)
         || compressed_clusters > source.length_bytes / smallest_stream_bytes
     {

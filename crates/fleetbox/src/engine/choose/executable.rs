@@ -47,12 +47,14 @@ pub(super) async fn version_text(program: &Path) -> Result<String, String> {
             let errors = String::from_utf8_lossy(&output.stderr);
             Err(format!("--version failed ({}): {:.200}", output.status, errors.trim()))
         }
+        // Whatever the exit status, the caller decides by parsing this text whether it is the right program.
         Ok(Ok(output)) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(Err(e)) => Err(format!("it failed to run: {e}")),
         Err(_) => Err("it does not report its version".to_owned()),
     }
 }
 
+/// Retries for as long as the file is busy. The timeout in `version_text` bounds that.
 async fn ask_version(program: &Path) -> std::io::Result<std::process::Output> {
     let mut backoff = FILE_BUSY_POLL;
     loop {

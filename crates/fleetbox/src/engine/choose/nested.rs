@@ -21,6 +21,8 @@ const RELIABLE_QEMU_MAJOR: u32 = 11;
 /// The acceleration with which this host would run a guest that needs nested KVM. Fails if it cannot run one.
 pub(crate) fn host_accel() -> Result<Accel> {
     let (accel, _) = select::accel(Arch::host());
+    // On a Mac, only Virtualization.framework (`vz`) supports nesting. All other backends get the same check, so QEMU
+    // stands for them.
     let backend = if vz::is_native(Arch::host()) { Backend::Vz } else { Backend::Qemu };
     check(backend, accel, Arch::host())?;
     Ok(accel)
@@ -38,7 +40,7 @@ pub(crate) fn host_is_virtual() -> bool {
 /// A warning for the user, if nested guests are likely to be unreliable when this QEMU emulates the outer guest.
 pub(crate) async fn emulation_warning(program: &Path, cpus: u32) -> Option<String> {
     // With two vCPUs, the outer guest's kernel crashed or hung within minutes under QEMU 7.2, 10.0 and 11.1. It
-    // received kicks from the other vCPU while they were held off, or waited for kicks that never came.
+    // received interrupts from the other vCPU while they were held off, or waited for ones that never came.
     if cpus > 1 {
         let warning = "an emulated guest with several vCPUs may crash while running nested guests: use one vCPU";
         return Some(warning.to_owned());
@@ -75,6 +77,7 @@ fn check_at(modules: &Path, accel: Accel, arch: Arch) -> Result<()> {
             "aarch64 guests do not support nested KVM",
             "use an x86_64 guest, or disable nested virtualization",
         ),
+        // Emulation (TCG) needs nothing from the host. Its unreliable cases only get an `emulation_warning`.
         (Arch::X86_64, Accel::Tcg) => Ok(()),
         (Arch::X86_64, Accel::Hvf) => refuse(
             "guests on an Intel Mac do not support nested KVM",

@@ -43,8 +43,9 @@ impl fmt::Display for Version {
 
 /// Finds the QEMU for guests of `arch`.
 ///
-/// `FLEETBOX_QEMU` names the QEMU for the host's architecture. For another architecture, its directory is searched
-/// first.
+/// Each guest architecture has its own QEMU executable, and `FLEETBOX_QEMU` names the one for the host's architecture.
+/// If that file is unusable, no other replaces the user's choice. For another architecture, its directory is searched
+/// first, so that both come from the same installation.
 ///
 /// # Errors
 /// [`ErrorKind::BackendUnavailable`] if there is none; [`ErrorKind::MonitorUnusable`] or [`ErrorKind::InvalidSetting`]
@@ -52,6 +53,7 @@ impl fmt::Display for Version {
 pub(crate) fn program(arch: Arch) -> Result<PathBuf> {
     let name = format!("qemu-system-{arch}");
     let is_native = arch == Arch::host();
+    // The process that starts QEMU has another working directory, so a relative path would not work there.
     let configured = env::path(env::QEMU).map(|path| std::path::absolute(&path).unwrap_or(path));
 
     if is_native && let Some(configured) = &configured {

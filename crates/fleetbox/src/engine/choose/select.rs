@@ -30,7 +30,7 @@ pub(crate) struct Choice {
     pub accel: Accel,
     /// The cluster's network implementation.
     pub network: NetworkKind,
-    /// Whether falling back to another backend is ruled out.
+    /// Whether the start must stay on this backend, even if the image needs firmware that only QEMU has.
     pub only: bool,
     /// The backend to try if this VMM fails before its guest runs.
     pub next: Option<Backend>,
@@ -66,7 +66,7 @@ pub(crate) struct WantedBackend {
 /// Chooses the required backend, or else the best one that works here and supports the VM's `needs`.
 ///
 /// On Linux, the order is cloud-hypervisor with KVM, QEMU with KVM, and QEMU's emulation. On a Mac, it is QEMU if that
-/// is installed, and otherwise Virtualization.framework (`vz`).
+/// is installed, because its code path is better tested, and otherwise Virtualization.framework (`vz`).
 pub(crate) async fn choose(
     paths: &Paths,
     wanted: WantedBackend,
@@ -109,6 +109,8 @@ pub(crate) async fn choose(
         // Prefer QEMU on aarch64. There, cloud-hypervisor 53 saves the interrupt controller state of vCPU 0 for every
         // vCPU, so forks can lose interrupts.
         (None, None) if arch == Arch::Aarch64 && qemu::program(arch).is_ok() => qemu(arch),
+        // A VM that ran on cloud-hypervisor gets a fresh choice, so that it moves to QEMU if KVM or
+        // cloud-hypervisor is no longer available. A VM that ran on QEMU stays there, since QEMU can always emulate.
         (None, Some(Backend::CloudHypervisor) | None) => best(paths, arch, needs, progress).await,
         (Some(Backend::Qemu), _) | (None, Some(Backend::Qemu)) => qemu(arch),
         (Some(Backend::Fake), _) | (None, Some(Backend::Fake)) => choose_fake(),
@@ -226,6 +228,8 @@ async fn best(
         return qemu(arch);
     }
 
+    // If QEMU can take over, a download of cloud-hypervisor gets one attempt instead of delaying the start with
+    // retries.
     let has_qemu = qemu::program(arch).is_ok();
     let necessity = if has_qemu { Necessity::Optional } else { Necessity::Required };
     let error = match choose_cloud_hypervisor(paths, necessity, progress).await {

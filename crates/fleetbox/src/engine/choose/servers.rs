@@ -1,4 +1,5 @@
-//! Finds the programs that provide a device to a VMM: swtpm for a TPM, and virtiofsd for a live mount.
+//! Finds the programs that provide a device to a VMM: swtpm for a TPM, and virtiofsd for a *live mount*, a host
+//! directory that is shared with a running guest.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,8 @@ pub(crate) fn swtpm() -> Result<PathBuf> {
     })
 }
 
-/// Finds a virtiofsd that can translate file owners between the host and the guest.
+/// Finds a virtiofsd that can translate file owners between the host and the guest, as version 1.13 and later can. An
+/// older one on PATH is skipped, so it does not hide a newer one elsewhere.
 pub(crate) fn virtiofsd() -> Result<PathBuf> {
     let mut candidates = which("virtiofsd").into_iter().chain(VIRTIOFSD.map(PathBuf::from));
     candidates.find(|path| supports_uid_translation(path)).ok_or_else(|| {

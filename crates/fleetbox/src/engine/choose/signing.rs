@@ -55,6 +55,7 @@ pub(super) fn copy(
     codesign: &Path,
     try_start: fn(&Path) -> io::Result<()>,
 ) -> Result<PathBuf> {
+    // Under sudo, the state directory belongs to the invoking user, who could replace the copy that root then runs.
     if crate::sys::user::invoking_uid().is_some() {
         let message = "refusing to run a VMM from another user's directory as root";
         return Err(
@@ -99,8 +100,8 @@ pub(super) fn copy(
     Ok(signed)
 }
 
-/// Tests that `program` works as a VMM: starts it as a holder would, without any environment, and waits for its first
-/// message. On failure, the error contains the start of the program's standard error.
+/// Tests that `program` works as a VMM: starts it without any environment, as the process that runs a cluster would,
+/// and waits for its first message. On failure, the error contains the start of the program's standard error.
 pub(super) fn greets(program: &Path) -> io::Result<()> {
     let Invitation { ours, theirs, variable } = Invitation::new(Role::Vmm)?;
     ours.set_read_timeout(Some(timeouts::VZ_ANSWER))?;
@@ -115,6 +116,7 @@ pub(super) fn greets(program: &Path) -> io::Result<()> {
     drop(command);
 
     let first = serde_json::Deserializer::from_reader(ours.take(1024)).into_iter().next();
+    // Only the first message matters, so the child is stopped whatever it sent.
     child.kill()?;
     child.wait()?;
     if let Some(Ok(VzReport::Hello { .. })) = first {

@@ -11,14 +11,14 @@ use crate::model::plan::{BootPlan, Turns};
 /// flips, and then dies with "Oops: int3".
 const SAFE_SINCE: Version = Version::new(8, 1, 0);
 
-/// Changes the plan to use one thread for all vCPUs, if its QEMU is affected.
+/// Changes the plan from a thread per vCPU (`SideBySide`) to one thread for all (`InTurn`), if its QEMU is affected.
 pub(crate) async fn limit(plan: &mut BootPlan) {
     let is_emulated = plan.backend == Backend::Qemu && plan.accel == Accel::Tcg;
     let is_multi_threaded = is_emulated && plan.cpus > 1 && plan.turns == Turns::SideBySide;
     if !is_multi_threaded {
         return;
     }
-    // A QEMU that does not report its version counts as old.
+    // A QEMU that does not report its version counts as old: a slower guest is better than one that dies at random.
     let is_safe = qemu::version(&plan.program).await.is_ok_and(|version| version >= SAFE_SINCE);
     if !is_safe {
         plan.turns = Turns::InTurn;

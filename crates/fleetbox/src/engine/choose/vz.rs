@@ -14,7 +14,8 @@ use crate::model::vz::MacHost;
 use crate::store::paths::Paths;
 use crate::sys::system::{process, virtualization};
 
-/// The first macOS whose framework has an NBD client, through which the VMM reaches the holder's disks.
+/// The first macOS whose framework has a network block device client. The VMM needs it to reach the VM's disks, which
+/// another fleetbox process serves.
 const RELEASE_MIN: u32 = 14;
 /// Every Mac has this program, even without the developer tools.
 const CODESIGN: &str = "/usr/bin/codesign";
@@ -39,6 +40,7 @@ pub(crate) async fn vmm(paths: &Paths, arch: Arch) -> Result<(PathBuf, Accel)> {
     let program = if let Some(configured) = configured {
         work::run("test the VMM", move |_| signing::accept(&configured, signing::greets)).await?
     } else {
+        // `FLEETBOX_HOLDER` names an executable that runs fleetbox's background processes in place of this one.
         let unsigned = env::path(env::HOLDER).unwrap_or_else(process::own_executable);
         let paths = paths.clone();
         work::run("sign the VMM", move |_| {

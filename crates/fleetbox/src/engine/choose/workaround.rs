@@ -13,7 +13,8 @@ use crate::model::machine::{Accel, Backend};
 use crate::model::plan::QemuWorkaround;
 use crate::model::spec::{Arch, VmSpec};
 
-/// From this version on, QEMU uses macOS's interrupt controller by default, and has a property that turns it off.
+/// From this version on, QEMU uses macOS's interrupt controller by default, with which snapshots and reboots can hang.
+/// It also has a property that turns that controller off.
 const APPLE_CONTROLLER_SINCE: Version = Version::new(11, 1, 0);
 /// Older versions of QEMU abort in an assertion when they emulate an aarch64 CPU with the E0PD feature. These are the
 /// first releases of each stable series with the fix, commit 1505b651fdbd, "Don't assert in `regime_is_user()` for E10
@@ -45,6 +46,7 @@ pub(crate) async fn needed(
             let is_affected = qemu::version(&choice.program).await? >= APPLE_CONTROLLER_SINCE;
             Ok(is_affected.then_some(QemuWorkaround::EmulatedInterruptController))
         }
+        // This workaround selects an older CPU model, so it must not override a model that the user has chosen.
         Accel::Tcg if spec.hardware.cpu_model.is_none() => {
             let is_affected = !has_e0pd_fix(qemu::version(&choice.program).await?)
                 && reaches_the_assertion(kernel).await;

@@ -99,6 +99,7 @@ impl CauseTracker {
         self.is_over |= causes(line).any(is_fatal);
         self.has_emergency_shell |= causes(line).any(|cause| cause == BootCause::EmergencyShell);
 
+        // Only a higher rank replaces the evidence, so the earliest line of a cause is the one that is kept.
         if self.best.as_ref().is_none_or(|best| position(cause) < position(best.cause)) {
             let line = line.trim().chars().take(LINE_CHARS_MAX).collect();
             self.best = Some(CauseEvidence { cause, line });

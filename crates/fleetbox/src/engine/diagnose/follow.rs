@@ -36,7 +36,7 @@ pub(crate) struct Follower {
     missing_cloud_init: Option<CauseEvidence>,
     /// When the console last grew.
     last_output: Instant,
-    /// The number of lines so far that indicate progress.
+    /// The number of lines so far that indicate progress. The default boot timeout is extended while it grows.
     progress_lines: u64,
     /// Whether the console is still showing the shutdown that precedes a reboot.
     in_previous_boot: bool,
@@ -94,18 +94,20 @@ impl Follower {
         if may_be_symptom { self.missing_cloud_init.as_ref().or(evidence) } else { evidence }
     }
 
-    /// Whether the console shows that the boot can no longer succeed.
+    /// Whether the console shows that the boot can no longer succeed, as after a panic. In contrast, `has_finished`
+    /// means that the boot ran to its end.
     pub(crate) fn is_over(&self) -> bool {
         self.tracker.is_over()
     }
 
-    /// Whether the boot has ended and the console has been silent for this time.
+    /// Whether the boot has ended and the console has been silent for this time. A start then stops waiting for a
+    /// login.
     pub(crate) fn is_idle_for(&self, time: Duration) -> bool {
         self.has_finished() && self.last_output.elapsed() >= time
     }
 
-    /// Whether the boot has ended, or waits in an emergency shell, and the console has been silent for this time. A
-    /// panic does not count, because the kernel may be set to reboot after it.
+    /// Like `is_idle_for`, but for a reboot, and waiting in an emergency shell counts as an end too. A panic does not,
+    /// because the kernel may be set to reboot after it.
     pub(crate) fn has_stalled_for(&self, time: Duration) -> bool {
         // The previous boot may still have been finishing when the guest was told to reboot. Its last messages must not
         // count, so wait for the new kernel.
@@ -114,7 +116,7 @@ impl Follower {
         has_begun && has_ended && self.last_output.elapsed() >= time
     }
 
-    /// Whether the boot has ended, successfully or not.
+    /// Whether the boot has reached its last message, even if services failed on the way.
     pub(crate) fn has_finished(&self) -> bool {
         match self.end_message {
             None => false,
@@ -207,6 +209,7 @@ impl Follower {
         if self.seen.iter().any(|seen| seen.stage == mark.stage) {
             return;
         }
+        // Services start in parallel, so stages can appear out of order. The reported stage never goes back.
         self.stage = self.stage.max(mark.stage);
         self.seen.push(BootStage {
             stage: mark.stage,

@@ -47,7 +47,8 @@ pub(super) struct StageMark {
     pub guest_clock: Option<Duration>,
 }
 
-/// The latest stage that the line shows.
+/// The latest stage that the line shows. One line can match several: `systemd[1]: Started ssh.service` shows that
+/// systemd runs, but also that the boot has got as far as sshd.
 pub(super) fn mark(line: &str) -> Option<StageMark> {
     let (_, stage) = MARKS.iter().rev().find(|(text, _)| line.contains(text))?;
     Some(StageMark { stage: *stage, guest_clock: guest_time(line) })

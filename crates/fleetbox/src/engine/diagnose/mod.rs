@@ -63,10 +63,12 @@ pub(super) async fn follow_reboot(
 
     let wait_for_timeout = async {
         let Some(limit) = boot_timeout else {
+            // The default is extended while the console shows progress, so one timeout covers shutdown and boot.
             return BootTimeout::Default(timeouts::REBOOT).passed(console).await;
         };
         // The user's limit only covers the boot, as it does for a start. During a shutdown, systemd may wait 90 s for
-        // one service, which is longer than a whole boot on KVM. So the shutdown gets a timeout of its own.
+        // one service, which is longer than a whole boot on KVM. So the shutdown gets a timeout of its own: the
+        // default, or the user's limit if that allows more.
         if !is_reset {
             let shutdown_timeout = BootTimeout::Default(timeouts::REBOOT.max(limit));
             tokio::select! {
@@ -78,6 +80,7 @@ pub(super) async fn follow_reboot(
     };
 
     tokio::select! {
+        // This loop never ends. It only runs for as long as the timeout does.
         never = report_stages => never,
         _ = wait_for_timeout => {}
     }

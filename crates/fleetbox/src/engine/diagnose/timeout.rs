@@ -46,6 +46,8 @@ impl BootTimeout {
             if let Err(e) = follower.advance() {
                 log::debug!("the console cannot be read: {e}");
             }
+            // The boot always gets the whole default, even in silence. From then on, one interval without progress ends
+            // it.
             if count >= INTERVALS && follower.progress_lines() == lines_before {
                 return interval * count;
             }

@@ -17,6 +17,8 @@ use crate::store::paths::Paths;
 use crate::sys::hypervisor;
 use crate::sys::linux::{namespace, tun};
 
+/// Each verdict applies only if its check fails: `Missing` means that VMs cannot run, and `Limited` that they still
+/// can. `probe` is a temporary holder in which to try a VMM, or `None` if it failed to start.
 pub(super) async fn checks(paths: &Paths, probe: Option<&Probe>) -> Vec<Check> {
     // Without /dev/net/tun, clusters fall back to the switch, unless `FLEETBOX_NETWORK` demands the kernel network.
     let wants_tun = matches!(named_kind(None), Ok(Some(NetworkKind::Kernel)));
@@ -53,6 +55,7 @@ async fn logout_kills_processes() -> bool {
     // busctl prints one line for each property, such as `b true` and `as 1 "alice"`.
     let properties = String::from_utf8_lossy(&output.stdout);
     let user = env::user_name();
+    // logind exempts root by default.
     let is_excluded = user == "root" || properties.contains(&format!("\"{user}\""));
     properties.starts_with("b true") && !is_excluded
 }
@@ -141,7 +144,8 @@ fn kvm() -> Result<String> {
         .map_err(|reason| failed_check(format!("{reason}; guests are emulated"), reason.hint()))
 }
 
-/// Checks that cloud-hypervisor starts, if this host would use it. This never downloads it, as a start would.
+/// Checks that cloud-hypervisor starts, if this host would use it. Unlike a VM start, this never downloads it. A host
+/// that cannot use it passes, because the `kvm` and `network` checks already report the reason.
 async fn cloud_hypervisor(paths: &Paths, probe: Option<&Probe>) -> Result<String> {
     if hypervisor::probe().is_err() {
         return Ok("not used: it needs KVM".to_owned());

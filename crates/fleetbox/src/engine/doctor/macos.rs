@@ -15,6 +15,8 @@ use crate::sys::system::virtualization;
 const NETWORK: &str = "guest traffic uses a switch in the holder; only --host-routable needs the Local Network \
     permission, which you can grant to your terminal in System Settings, Privacy & Security";
 
+/// `Limited` is the verdict if a check fails: VMs can still run, with QEMU or under emulation. The first two checks
+/// only inform, and never fail. The unused arguments in this file are for the Linux functions of the same names.
 pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Check; 4] {
     let release = virtualization::mac().map_or(0, |mac| mac.release);
     [

@@ -206,10 +206,12 @@ pub fn unmet(requirement: Requirement) -> Option<String> {
     match requirement {
         Requirement::Nested if nested::host_accel().is_ok() => None,
         Requirement::Nested => Some("KVM does not work inside guests here".to_owned()),
-        // This file exists if the kernel has packet sockets (packet(7)).
+        // `Netem` asks for slow or lossy links. The kernel network needs packet sockets for that, and this file exists
+        // if the kernel has them (packet(7)). The switch, fleetbox's userspace network, needs nothing.
         Requirement::Netem if Path::new("/proc/net/packet").exists() => None,
         Requirement::Netem if best_kind() == NetworkKind::Switch => None,
         Requirement::Netem => Some("this kernel has no packet sockets".to_owned()),
+        // Such a test runs a host program inside the cluster's network namespace, which the switch does not have.
         Requirement::HostCommand => {
             // An invalid `FLEETBOX_NETWORK` is ignored here, because the start reports it.
             match named_kind(None).ok().flatten().unwrap_or_else(best_kind) {

@@ -1,4 +1,7 @@
 //! Defines the names and version strings of images that are imported, built or derived on this host.
+//!
+//! An *alias* is a name for an image, such as `debian-12`. The built-in *catalog* maps some aliases to published
+//! images. A *custom* name is an alias that is not in the catalog.
 
 use std::time::SystemTime;
 

@@ -139,6 +139,7 @@ pub(super) fn age_warning(alias: &str, now: SystemTime) -> Option<String> {
         Err(_) => format!("reached its end of life on {day}, so installing packages may fail"),
     };
 
+    // A distribution's aliases differ only in their version numbers, so the last in alphabetical order is the newest.
     let distribution = alias.split('-').next()?;
     let newest = aliases().filter(|other| other.starts_with(distribution)).last()?;
     let remedy = if newest == alias { "a newer release" } else { newest };

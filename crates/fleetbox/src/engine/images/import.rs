@@ -26,16 +26,19 @@ pub(crate) async fn import_image(
     progress: &ProgressSink,
 ) -> Result<CachedImage> {
     let alias = catalog::canonical(alias);
+    // A catalog name such as `debian-12` is allowed. The import then takes precedence over the published image.
     check_alias(alias)?;
     check_not_derived(paths, alias)?;
     let (path, metadata) = resolve::check_local_file(path)?;
 
-    // The version "build" never holds a disk. Imports and builds lock it to take turns, so that two of them cannot
-    // choose the same version for one name.
+    // A cache *slot* is the set of files for one version of an image. The version "build" never holds a disk. Imports
+    // and builds lock it to take turns, so that two of them cannot choose the same version for one name.
     let name_slot = CacheSlot::new(paths, alias, "build", arch);
     let _name_lock = name_slot.lock_for_writing(&format!("is creating {alias}"), progress).await?;
     let version = cache::next_version(paths, alias, arch);
     let slot = CacheSlot::new(paths, alias, &version, arch);
+    // The first lock guards the choice of a version, and ends with this future. This one guards that version's files
+    // for as long as they are being written.
     let slot_lock = slot.lock_for_writing(&format!("is importing {alias}"), progress).await?;
 
     let record = ImageRecord {

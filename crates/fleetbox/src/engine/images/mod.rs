@@ -56,7 +56,8 @@ pub(crate) use transfer::{Transfer, TransferFailure};
 
 /// Fetches an image unless it is cached. With `refresh`, it also asks the server for a newer version.
 ///
-/// Unlike the start of a VM, this never falls back to an older cached version of an alias.
+/// Unlike the start of a VM, this never falls back to an older cached version of an alias. Pulling is how a user who
+/// has such a version gets the newer one.
 pub(super) async fn pull(
     paths: &Paths,
     reference: &str,
@@ -187,6 +188,7 @@ pub(super) async fn remove_image(paths: &Paths, reference: &str, force: bool) ->
         )
         .hint("`fleetbox image ls` lists all images"));
     }
+    // Each *slot* holds one version for one architecture. All are checked first, so that a refusal removes nothing.
     if !force {
         for slot in &slots {
             check_unused(paths, slot, name)?;
@@ -195,6 +197,7 @@ pub(super) async fn remove_image(paths: &Paths, reference: &str, force: bool) ->
 
     let mut freed_bytes = 0;
     for slot in slots {
+        // The derived images that are based on this disk are useless without it.
         freed_bytes += layer::remove_on_image(paths, &slot.raw_path()).await?;
         let _lock = lock::lock(&slot.lock_path(), || {}).await?;
         freed_bytes += slot.remove(paths)?;

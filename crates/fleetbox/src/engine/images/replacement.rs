@@ -29,6 +29,7 @@ pub(super) fn cached(paths: &Paths, pin: &PublishedImage, arch: Arch) -> Option<
     CacheSlot::new(paths, pin.alias, &version(pin), arch).cached(arch)
 }
 
+/// The replacement's version. `pin.snapshot` is the pin's dated version string, not a VM snapshot.
 fn version(pin: &PublishedImage) -> String {
     format!("{}{SUFFIX}", pin.snapshot)
 }
@@ -58,7 +59,8 @@ pub(super) async fn fetch_if_pin_is_gone(
         return Err(error.within(problem).hint(alternatives_hint(alias, arch, &remedy)));
     }
 
-    // Only a refresh gets here with a cached replacement. Other requests use it without asking for the pin.
+    // Only `image pull --refresh` gets here with a cached replacement. Other requests use the replacement at once,
+    // without trying to download the pinned image.
     if let Some(image) = cached(paths, &pin, arch) {
         progress.note(format!(
             "{problem}: keeping its replacement; to get a newer one, first run `fleetbox image rm {alias}`"
@@ -88,6 +90,7 @@ pub(super) async fn fetch_if_pin_is_gone(
         url,
         checksum: Some(checksum),
         slot: CacheSlot::new(paths, alias, &version(&pin), arch),
+        // This is a first download, not a newer version of a cached disk, so it needs no second slot.
         newer: None,
         note: Some(note),
     };

@@ -145,6 +145,7 @@ fn agent(url: &str) -> Result<ureq::Agent> {
     let ring = rustls::crypto::ring::default_provider().into();
     let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(ring);
     let config = ureq::Agent::config_builder()
+        // The callers interpret statuses such as 404 and 416 themselves, and `send` follows the redirects.
         .http_status_as_error(false)
         .max_redirects(0)
         .max_response_header_size(HEADER_BYTES_MAX)

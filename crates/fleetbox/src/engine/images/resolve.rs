@@ -40,7 +40,8 @@ pub(crate) async fn resolve(
 ) -> Result<CachedImage> {
     let settings = Settings::from_env()?;
     loop {
-        // If an alias cannot be downloaded, use an older cached version, or else the publisher's current image.
+        // If an alias cannot be downloaded, use an older cached version, which also works offline. Without one, and
+        // only if the pinned image is no longer published, fetch the publisher's current image.
         let resolved = resolve_with(paths, &settings, reference, arch, progress).await;
         let resolved = resolved
             .or_else(|e| fall_back_to_cached_pin(paths, &settings, reference, arch, e, progress));
@@ -140,6 +141,7 @@ pub(super) async fn resolve_with(
     }
 
     let alias = catalog::canonical(reference);
+    // The lookup below skips a local image whose record is unreadable, and would silently return another image.
     cache::check_readable(paths, alias, arch)?;
     if let Some(warning) = catalog::age_warning(alias, SystemTime::now()) {
         note_once(warning, progress);
@@ -155,6 +157,7 @@ pub(super) async fn resolve_with(
     if let Some(pin) = catalog::find(alias, arch) {
         return resolve_pin(paths, settings, &pin, arch, progress).await;
     }
+    // This comes last, so that a stray file in the current directory cannot change what a name means.
     if Path::new(reference).exists() {
         return resolve_path(paths, Path::new(reference), arch, progress).await;
     }
@@ -203,7 +206,8 @@ pub(super) async fn refresh(
     let reference = expand_short_name(paths, reference, arch);
     let can_change = is_url(reference) && !reference.contains("#sha");
     if !can_change {
-        // Unless we are offline, ignore a cached replacement and ask for the alias's pinned image again.
+        // An alias may be using a cached replacement for its pinned image. `pinned_only` makes `resolve_pin` ignore
+        // that and try the pinned image again. Offline, that attempt is bound to fail, so it is not forced.
         let pinned_only = settings.pinned_only || !settings.offline;
         let settings = Settings { pinned_only, ..settings.clone() };
         return resolve_with(paths, &settings, reference, arch, progress).await;
@@ -219,6 +223,7 @@ pub(super) async fn refresh(
         return Err(Error::new(ErrorKind::Offline, message).hint("unset FLEETBOX_OFFLINE"));
     }
 
+    // This is the `ETag` or date of the cached download. If the server sent neither, the file is always fetched again.
     if let Some(version) = cached.server_version.clone() {
         let url = remote.url.clone();
         let is_current = move |_: &Cancel| transfer::is_current(&url, &version);

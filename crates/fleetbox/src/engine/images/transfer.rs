@@ -88,7 +88,8 @@ pub(crate) struct Transfer<'a> {
 #[derive(Debug)]
 pub(crate) struct FetchedFile {
     pub sha256: String,
-    /// The `ETag` or `Last-Modified` header, for asking later whether the file has changed.
+    /// The `ETag` or `Last-Modified` header, for asking later whether the file has changed. Unlike a validator, this
+    /// may be a weak `ETag`, because it is never used to resume a download.
     pub server_version: Option<String>,
 }
 
@@ -110,7 +111,7 @@ struct PartialFile {
 
 impl Transfer<'_> {
     /// Makes one attempt. On success, the partial file is complete. After a failure it is kept for the next attempt,
-    /// unless it is invalid or empty, or the disk is full.
+    /// unless it is invalid or empty, or occupies space on a disk that is now full.
     pub(crate) fn run(&self) -> Result<FetchedFile, TransferFailure> {
         let result = self.fetch();
         if let Err(TransferFailure::Final(error) | TransferFailure::Transient(error)) = &result {
@@ -141,6 +142,8 @@ impl Transfer<'_> {
         let headers = response.headers();
         let server_version = version_header(headers);
 
+        // A response that does not fit the partial file is a transient failure: once that file is discarded, the next
+        // attempt asks for no range at all.
         match response.status() {
             // The server sends the whole file: we asked for it, the file has changed, or the server ignores ranges.
             StatusCode::OK => self.restart(&mut part, headers)?,
@@ -173,6 +176,8 @@ impl Transfer<'_> {
     /// Turns an unexpected HTTP status into a failure, and decides whether a retry could help.
     fn status_failure(&self, status: StatusCode) -> TransferFailure {
         let is_missing = status == StatusCode::NOT_FOUND || status == StatusCode::GONE;
+        // A checksum pins one version of a file, so its absence usually means that the publisher has withdrawn that
+        // version. `NotPublished` lets the caller recognize this case and look for a replacement.
         if is_missing && self.checksum.is_some() {
             let error = self.error().source(NotPublished(status)).hint(self.missing_file_hint);
             return TransferFailure::Final(error);

@@ -69,6 +69,7 @@ impl ImageUnpackFailure {
 /// Rejects a download whose first bytes already show that it contains no disk, such as an HTML login page. A compressed
 /// file or an archive is unpacked as far as these bytes allow.
 pub(super) fn check_head(head: &[u8], location: &str) -> Result<()> {
+    // Only the search for the disk matters here, so the callback does nothing with it.
     match with_disk(Box::new(head), 0, &mut |_, _| Ok(())) {
         Err(failure @ ImageUnpackFailure::NotADisk(_)) => Err(failure.error(location)),
         // A read error proves nothing here, because the rest of the file is still missing.

@@ -19,7 +19,8 @@ use crate::store::optional;
 pub(crate) struct UnusableImage {
     /// The name that the user knows it by, if that can be recovered. Otherwise the same as `alias`.
     pub reference: String,
-    /// A name derived from its file names, which is always available.
+    /// A name derived from its file names, so that `fleetbox image rm` can always select it. It is unrelated to the
+    /// catalog's aliases.
     pub alias: String,
     /// The path of the unreadable record.
     pub record: PathBuf,

@@ -5,6 +5,8 @@
 //! To *stage* the caller's kernel is to turn a kernel file, build tree or package into one kernel file and one module
 //! directory. The fingerprints go into the cache key of a *golden snapshot*: a VM saved after its first boot, which
 //! later starts with the same configuration restore instead of booting.
+//!
+//! `Sources` says where the caller's files are: at their own paths, or among the uploads (`sent`) of a remote caller.
 
 use std::path::PathBuf;
 
@@ -43,6 +45,8 @@ pub(super) fn check(paths: &Paths, spec: &VmSpec) -> Result<()> {
         .try_for_each(|path| HostFile::open(path).map(drop))?;
     for mount in &spec.mounts {
         fixture::check_directory("mount", &mount.host, paths.root())?;
+        // The state directory contains the SSH keys and other VMs' disks, which a guest must not reach. Symlinks are
+        // resolved so that they cannot disguise it.
         let real = mount.host.canonicalize().ok().zip(paths.root().canonicalize().ok());
         if real.is_some_and(|(host, root)| host.starts_with(root)) {
             let message =
@@ -76,8 +80,8 @@ pub(super) async fn stamps(
     for path in kernel.files() {
         stamps.push(content_digest(sources.paths, path.clone()).await?);
     }
-    // A generated initramfs contains the `early` modules, and the `overrides` that hide the image's builds of the
-    // caller's modules.
+    // A generated initramfs contains the `early` modules, which it loads, and the `overrides` that hide the image's
+    // builds of the caller's modules. It does not exist yet, so these inputs stand for it.
     let early = sources.staged.iter().flat_map(|staged| staged.early.iter().flatten());
     stamps.extend(early.map(|module| hex(&Sha256::digest(&module.code))));
     stamps.extend(sources.staged.iter().flat_map(|staged| &staged.overrides).map(|it| match it {
@@ -151,7 +155,8 @@ pub(crate) async fn make_disk(
         DiskSource::Image(image) => {
             let image =
                 images::resolve_for(None, sources.paths, image, record.spec.arch, progress).await?;
-            // The guest could not tell its root partition from the copy.
+            // Only the raw file is copied, which would leave out a derived image's layers. With a copy of its boot
+            // image, the guest could not tell which of the two partitions is its root.
             if !image.layers.is_empty() || image.path == record.image_path {
                 let problem = "cannot be a derived image or the VM's boot image";
                 return Err(disk.refused(problem, "use another image"));
@@ -169,6 +174,7 @@ pub(super) async fn stage(
     Sources { paths, sent, .. }: Sources<'_>,
     spec: &VmSpec,
 ) -> Result<StagedKernel> {
+    // A remote caller has staged its kernel on its own host, and uploaded the result.
     if let Some(sent) = sent {
         return Ok(StagedKernel::sent(paths, sent));
     } else if !spec.has_own_kernel_code() {

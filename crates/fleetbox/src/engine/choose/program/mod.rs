@@ -79,6 +79,8 @@ pub(crate) async fn cloud_hypervisor(
     necessity: Necessity,
     progress: &ProgressSink,
 ) -> Result<PathBuf> {
+    // The user chose this file explicitly, so no other may silently replace it. An unusable file that merely happens to
+    // be on PATH is skipped below.
     if let Some(configured) = env::path(env::CLOUD_HYPERVISOR) {
         return match check_usable(&configured).await {
             Ok(_) => Ok(configured),
@@ -167,7 +169,8 @@ async fn ensure_downloaded(
     let download_paths = root::download_paths(paths)?;
     let file = download_paths.vmm(&file_name());
 
-    // The file may not exist yet, so check the mount of its closest existing ancestor.
+    // A download that could never run is pointless. The file may not exist yet, so check the mount of its closest
+    // existing ancestor.
     if file.ancestors().find(|dir| dir.exists()).is_some_and(files::is_noexec) {
         return Err(cannot_run(&file, executable::NOEXEC));
     }
@@ -183,7 +186,8 @@ async fn ensure_downloaded(
         );
         return Err(Error::new(ErrorKind::Offline, message).hint(ALTERNATIVES_HINT));
     }
-    // Without this marker, a host that cannot reach the server would wait for the download to fail at every start.
+    // Without this marker, a host that cannot reach the server would wait for the download to fail at every start. A
+    // start that has no other backend ignores it, because giving up would only fail that start.
     let failure_marker = download_paths.vmm("given-up");
     if necessity == Necessity::Optional && is_recent(&failure_marker) {
         let message = format!("a recent attempt to fetch {NAME} failed");
@@ -261,6 +265,7 @@ fn is_ready(
     progress: &ProgressSink,
 ) -> Result<bool> {
     if !user::is_privileged() {
+        // `download` only gives a file this name after verifying it.
         return Ok(file.is_file());
     }
     // "Published" means that the file matches the pinned checksum.

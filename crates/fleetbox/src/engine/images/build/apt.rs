@@ -28,6 +28,7 @@ impl AptSources {
 }
 
 /// Returns the first of these that exists: the given mirror, the host's sources for `suite`, or Debian's own servers.
+/// `etc_apt` is `/etc/apt`, except in tests.
 pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptSources {
     // apt on a host such as Ubuntu does not trust Debian's key. mmdebstrap adds that key for a mirror that it gets as a
     // URL, but not for a sources file, so our lines have to name the keyring themselves.
@@ -43,6 +44,7 @@ pub(super) fn sources(etc_apt: &Path, suite: &str, mirror: Option<&str>) -> AptS
         return AptSources { lines, stanzas: String::new() };
     }
 
+    // The host's entries already work with its keys, so they keep their own options, such as `signed-by`.
     let mut found = AptSources::default();
     for path in source_files(etc_apt) {
         let Ok(Some(bytes)) = optional::read(&path) else { continue };

@@ -42,12 +42,14 @@ pub(super) fn run(
     let has_exited = AtomicBool::new(false);
     let (status, stderr_tail) = std::thread::scope(|scope| {
         scope.spawn(|| kill_on_cancel(group, cancel, &has_exited));
+        // Read before waiting, because the tool would block on a full pipe.
         let stderr_tail = stderr.map_or_default(|pipe| read_tail(pipe, on_line));
         let status = child.wait();
         has_exited.store(true, Ordering::Relaxed);
         cancel.wake();
         (status, stderr_tail)
     });
+    // A tool that was killed for a cancellation has failed too, but that must not be reported as its own failure.
     cancel.check()?;
 
     let failed = || Error::new(ErrorKind::HostUnsupported, format!("cannot {action}"));

@@ -57,8 +57,8 @@ pub(crate) async fn build_image(
     let name = options.name.as_deref().unwrap_or(alias).to_owned();
     check_not_derived(paths, &name)?;
 
-    // The version "build" never holds a disk. Imports and builds lock it to take turns, so that two of them cannot
-    // choose the same version for one name.
+    // A cache *slot* is the set of files for one version of an image. The version "build" never holds a disk. Imports
+    // and builds lock it to take turns, so that two of them cannot choose the same version for one name.
     let name_slot = CacheSlot::new(paths, &name, "build", arch);
     let name_lock = name_slot.lock_for_writing(&format!("is building {name}"), progress).await?;
     let version = cache::next_version(paths, &name, arch);
@@ -114,6 +114,8 @@ impl DebianBuild {
             WORK_BYTES >> 20,
             temp_dir.display()
         ));
+        // Both temporary files are in the cache, whose cleanup removes them if this process is killed. The disk can
+        // then be committed by a rename.
         let mut tar = slot.temporary_file()?;
         root::install_packages(&tools, self, tar.as_file(), &report, cancel)?;
         tar.rewind().map_err(|e| Error::io("read", tar.path(), e))?;
@@ -125,6 +127,7 @@ impl DebianBuild {
         let partition = disk::partition(disk.as_file(), disk.path(), has_extra_packages)?;
         root::write_file_system(&tools, tar.as_file(), disk.as_file(), &partition, cancel)?;
 
+        // For an image, `snapshot` is its version string.
         let digest = self.digest(&partition, &record.snapshot);
         let image = slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })?;
         report(format!(

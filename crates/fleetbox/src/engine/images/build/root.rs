@@ -82,6 +82,7 @@ impl ImageBuildTools {
         let mut search_path = env::os(env::SEARCH_PATH).unwrap_or_default();
         search_path.push(":/usr/local/sbin:/usr/sbin:/sbin");
         let mmdebstrap = find_program("mmdebstrap", &search_path)?;
+        // `finish.sh` finds mke2fs through the same PATH. This only reports its absence before the long first step.
         find_program("mke2fs", &search_path)?;
 
         if arch != Arch::host() && !can_emulate(arch) {
@@ -100,8 +101,10 @@ impl ImageBuildTools {
         let scratch = if is_root { Some(BuildScratchDir::new()?) } else { None };
         let mut tools = Self { mmdebstrap, privileges, scratch, search_path };
         if let Err(error) = tools.probe(cancel) {
+            // A cancelled probe says nothing about namespaces, so it must not lead to the fallback.
             cancel.check()?;
-            // An ordinary user cannot build without a user namespace. Root only needs namespaces for cleaning up.
+            // An ordinary user cannot build without a user namespace. Root only needs namespaces so that the kernel
+            // removes mmdebstrap's mounts and processes if fleetbox is killed.
             if !is_root {
                 return Err(error);
             }

@@ -182,7 +182,8 @@ impl CacheSlot {
         // Fail if the slot has an unreadable record. VMs may be based on its disk, so it must not be overwritten.
         self.read_record()?;
 
-        // The leftovers of killed processes may occupy space that the new disk needs.
+        // The leftovers of killed processes may occupy space that the new disk needs. There may be room anyway, so a
+        // failed cleanup is only a warning.
         let dir = self.dir.clone();
         let cleanup = work::run("clean up after killed processes", move |_| {
             remove_half_made(&dir)?;
@@ -280,8 +281,8 @@ impl CacheSlot {
 
     /// Describes the VMs, derived images and snapshots that are based on this disk, for an error message.
     ///
-    /// Anything with an unreadable record counts as a possible user. Golden snapshots do not count, because they can be
-    /// recreated.
+    /// Anything with an unreadable record counts as a possible user. Golden snapshots (cached first boots) do not
+    /// count, because they can be recreated.
     pub(super) fn users(&self, paths: &Paths) -> Result<Vec<String>> {
         let raw_path = self.raw_path();
         let mut users = Vec::new();
@@ -336,7 +337,8 @@ pub(super) fn check_readable(paths: &Paths, name: &str, arch: Arch) -> Result<()
     let prefix = format!("{name}-");
     let suffix = format!("-{}", arch.debian());
     for slot in slots(paths, &prefix) {
-        // Without the record, only the file name shows what a slot contains. Versions sort by time.
+        // Without the record, only the file name shows what a slot contains. Versions sort by time. An older version
+        // would not be chosen anyway, so its record may be unreadable.
         let version = slot.stem[prefix.len()..].strip_suffix(&suffix);
         let is_newer = newest_readable.as_ref().is_none_or(|newest| slot.stem > *newest);
         if version.is_some_and(is_local_version) && is_newer {

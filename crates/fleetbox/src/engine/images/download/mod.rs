@@ -1,8 +1,9 @@
 //! Downloads an image into the cache, and converts image files to sparse raw disks.
 //!
-//! `fetch` takes the cache slot's lock, so that only one process on the host downloads an image while the others wait.
-//! `with_retries` then runs `transfer` until the file is complete and verified. Finally, `store` converts the file and
-//! commits it to the slot. Imports and local files use `store` too. The caller, `resolve`, decides what to download.
+//! A *slot* is the cache's set of files for one version of an image. `fetch` takes the slot's lock, so that only one
+//! process on the host downloads an image while the others wait. `with_retries` then runs `transfer` until the file is
+//! complete and verified. Finally, `store` converts the file and commits it to the slot. Imports and local files use
+//! `store` too. The caller, `resolve`, decides what to download.
 
 use std::fs::File;
 use std::io::{Read, Seek};
@@ -68,7 +69,7 @@ pub(super) struct RemoteImage {
     pub checksum: Option<Checksum>,
     /// The slot that provides the lock and the partial file. It also receives the disk, unless `newer` is set.
     pub slot: CacheSlot,
-    /// For a refresh, the slot that receives the new version while `slot` keeps the old one.
+    /// For a refresh, the slot that receives the new version. `slot` keeps the old one, because VMs may be based on it.
     pub newer: Option<CacheSlot>,
     /// A note to show before the download. Processes that only wait for the download do not show it.
     pub note: Option<String>,
@@ -285,6 +286,7 @@ pub(super) fn store(
             report_progress(done, total);
             cancel.check()
         })?,
+        // The file is compressed, or is a tar archive. `detect_content` has rejected everything else.
         _ => {
             let on_read = |done| report_progress(done, length_bytes);
             let packed =

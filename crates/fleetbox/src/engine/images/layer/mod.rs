@@ -12,6 +12,9 @@
 //! cache/derived/NAME-ARCH.json       the key of the layer that has this name
 //! ```
 //!
+//! One VM runs all missing steps of a build, and each layer is a copy of that VM's whole overlay. The chain of disk
+//! files therefore grows by one per build, not per step, which matters because cloud-hypervisor opens at most ten.
+//!
 //! `engine/derived.rs` creates a layer: it gets a temporary directory from `half_made`, fills it, and calls
 //! `Layer::write` and `Layer::commit`. `name` names, resolves and lists derived images, and `remove` deletes layers.
 //!
@@ -72,7 +75,8 @@ pub(crate) struct Layer {
     /// files.
     #[serde(deserialize_with = "file_name::read")]
     pub digest: String,
-    /// The key of the previous step's layer, or `None` for the first step.
+    /// The key of the previous step's layer, or `None` for the first step. This only relates the steps, for listing and
+    /// removal. The files that the disk needs are in `layers`.
     #[serde(deserialize_with = "file_name::read")]
     pub parent: Option<String>,
     /// The image that the first step ran on, as the caller named it.
@@ -114,6 +118,7 @@ impl Layer {
         if let Some(state_dir) = dir.ancestors().nth(3) {
             moved::relocate_image(state_dir, &mut layer.image_path, &layer.image_stamp);
         }
+        // A record that lists no files describes no disk, so the layer counts as missing.
         if layer.layers.is_empty() { Ok(None) } else { Ok(Some(layer)) }
     }
 

@@ -1,7 +1,8 @@
 //! Names, resolves and lists derived images.
 //!
-//! A derived image is its topmost layer. Users refer to it by a name, or by `derived:` and the first digits of the
-//! layer's key. A name is a small record that points to a key, so one layer can have several names, or none.
+//! A derived image is built from a recipe, whose steps each leave a disk *layer* under a hash called its *key*. The
+//! image is its topmost layer. Users refer to it by a name, or by `derived:` and the first digits of the layer's key. A
+//! name is a small record that points to a key, so one layer can have several names, or none.
 
 use std::path::{Path, PathBuf};
 
@@ -48,6 +49,7 @@ impl LayerName {
 /// files is missing, or its base image was changed or removed.
 pub(crate) fn resolve(paths: &Paths, reference: &str, arch: Arch) -> Result<Option<CachedImage>> {
     let Some(key) = find_key(paths, reference, arch)? else { return Ok(None) };
+    // These are the checks of `Layer::find`, made one at a time so that the error can say which failed.
     let Some(layer) = Layer::read(&dir(paths, &key))? else {
         return Err(unusable_error(reference, "its layer is missing"));
     };

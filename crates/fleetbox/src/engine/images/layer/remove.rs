@@ -29,6 +29,7 @@ pub(crate) struct LayerUsage {
 pub(in crate::engine::images) async fn remove_on_image(paths: &Paths, path: &Path) -> Result<u64> {
     let mut freed_bytes = 0;
     for layer in all(paths) {
+        // This compares the files, since the state directory can be reached by several paths.
         if !optional::is_same(&layer.image_path, path) {
             continue;
         }
@@ -49,6 +50,7 @@ pub(in crate::engine::images) async fn remove(
     reference: &str,
     force: bool,
 ) -> Result<Option<u64>> {
+    // An *unusable* name is one whose record is unreadable. Its file name still tells whether it is `reference`.
     let (unreadable_matches, unreadable_others): (Vec<_>, Vec<_>) =
         unusable_names(paths).into_iter().partition(|name| name.is_named(reference));
     // A name has one record for each architecture.
@@ -129,6 +131,8 @@ fn remove_locked(paths: &Paths, key: &str) -> Result<u64> {
     // under its key. An earlier removal may have been killed and left a directory with that temporary name.
     let renamed = paths.layers().join(format!("{GONE}{key}"));
     remove_dir_and_kernel(paths, &renamed)?;
+    // The `optional` functions accept a missing file: another process may have removed the layer before we got the
+    // lock.
     optional::rename(&dir, &renamed)?;
     remove_dir_and_kernel(paths, &renamed)?;
 
@@ -172,7 +176,8 @@ pub(crate) fn eviction_candidates(paths: &Paths) -> Vec<LayerUsage> {
     layers
 }
 
-/// When the layer was created or last used.
+/// When the layer was created or last used, which is the modification time of its empty `USED` file. A layer without
+/// that file counts as the oldest.
 fn last_used(dir: &Path) -> SystemTime {
     let modified = dir.join(USED).metadata().and_then(|metadata| metadata.modified());
     modified.unwrap_or(SystemTime::UNIX_EPOCH)

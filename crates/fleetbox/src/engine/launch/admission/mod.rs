@@ -159,6 +159,8 @@ async fn admit(
                     ticket = Some(ledger.queue_up(grows.then_some(cluster))?);
                 }
                 (AdmissionVerdict::Fits | AdmissionVerdict::Anyway(_), _) => {
+                    // Reservations also record vCPUs. Their total on this host decides whether an emulated VM gets a
+                    // thread for each vCPU (see `turns_of`).
                     let new = demands.iter().filter(|demand| !ledger.has(cluster, &demand.vm));
                     let all_cpus = reserved_cpus(&ledger)
                         + new.map(|demand| u64::from(demand.cpus)).sum::<u64>();
@@ -187,6 +189,7 @@ pub(crate) fn claim(paths: &Paths, name: &Name, memory_mib: u64) -> Result<Optio
     let memory_mib = memory_mib.try_into().unwrap_or(u32::MAX);
     let ledger = Ledger::open(paths)?;
     let demands = [MemoryRequest { vm: name.clone(), memory_mib, cpus: 0, is_running: false }];
+    // `Anyway` is not enough here, because another host may really have the memory.
     let fits = AdmissionCase::of(&ledger, name, &demands, env::memory_limit()?, None, false)
         .verdict()
         == AdmissionVerdict::Fits;
@@ -203,7 +206,7 @@ struct AdmissionCase<'a> {
     free_mib: Option<u64>,
     /// Whether `free_mib` is bounded by a cgroup rather than by the host's memory.
     limited_by_cgroup: bool,
-    /// The reservations of all running and starting VMs.
+    /// The reservations of all running and starting VMs, which the ledger calls promises.
     promises: &'a [ActiveReservation],
     /// The waiting starts in order of arrival, including this one.
     queue: Vec<WaitingStart>,
@@ -247,6 +250,8 @@ impl<'a> AdmissionCase<'a> {
             let cluster = grows.then(|| cluster.clone());
             queue.push(WaitingStart { number: own_number, cluster });
         }
+        // A limit that the user has set is compared with the reservations alone, which is exact. Without one, the
+        // system's free memory decides, so that other programs count too.
         let available = if limit.is_none() { memory::available() } else { None };
         Self {
             requested_mib: new().map(|demand| u64::from(demand.memory_mib)).sum(),
@@ -288,6 +293,8 @@ impl<'a> AdmissionCase<'a> {
 
     /// Returns a reason if waiting cannot free any memory and this start is the one that should proceed.
     fn reason_not_to_wait(&self, ahead: usize) -> Option<&'static str> {
+        // No VM is running or starting, so none can free memory. Only the first in the queue proceeds, and the others
+        // then have its VM to wait for.
         if self.promises.is_empty() {
             return (ahead == 0).then_some(ALONE);
         }
