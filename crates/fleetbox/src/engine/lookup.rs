@@ -75,6 +75,7 @@ pub(super) fn members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
 /// A member with an unreadable record is skipped with a warning. If no record is readable, the first error is returned.
 fn readable_members(paths: &Paths, cluster: &Name) -> Result<Vec<VmRecord>> {
     let results = record::members(&paths.cluster(cluster))?;
+    // One damaged record should not make the other members unusable. But an empty list would read as "no such cluster".
     let is_any_readable = results.iter().any(Result::is_ok);
     let mut records = Vec::new();
     for result in results {
@@ -99,6 +100,7 @@ pub(super) fn cluster_of(paths: &Paths, names: &[Name]) -> Result<Name> {
     }
     let cluster = match (existing.first(), names.first()) {
         (Some((_, cluster)), _) => cluster.clone(),
+        // This drops a trailing number, so `web-1` gives `web`.
         (None, Some(first)) => first.likely_cluster(),
         (None, None) => return Err(crate::model::request::nobody()),
     };

@@ -19,17 +19,22 @@ const PROBE_AGE_MAX: Duration = Duration::from_mins(1);
 
 /// Runs every kind of cleanup, and returns the removed paths.
 pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
+    // Memory reservations of VMs that are gone.
     let mut removed = memory::sweep(paths)?;
     removed.extend(cleanup::remove_half_made(&paths.clusters())?);
+    // What dead cluster processes left, such as sockets and ephemeral VMs. A cluster that is locked is skipped.
     for cluster in record::clusters(paths)? {
         removed.extend(cleanup::sweep_if_free(&paths.cluster(&cluster))?);
     }
     for dir in [paths.snapshots(), paths.goldens(), paths.blobs(), paths.modules()] {
         removed.extend(snapshot::remove_half_made(&dir)?);
     }
+    // Temporary snapshots of tests that have ended, except for the latest ones that contain a saved failure.
     removed.extend(super::search::sweep(paths)?);
     removed.extend(snapshot::remove_unusable_goldens(paths)?);
+    // Markers that make starts boot cold for a while after a golden snapshot has failed.
     removed.extend(snapshot::given_up::remove_old(&paths.goldens())?);
+    // A probe's directory is not locked until its cluster process starts, so only its age shows that it is abandoned.
     for entry in optional::entries(paths.root())? {
         let is_probe = entry.file_name().to_string_lossy().starts_with(".probe-");
         if is_probe && optional::is_older(&entry.path(), PROBE_AGE_MAX) {
@@ -37,6 +42,7 @@ pub(super) fn sweep_all(paths: &Paths) -> Result<Vec<PathBuf>> {
         }
     }
     removed.extend(super::remote::blob::remove_unused(paths)?);
+    // Unpacked kernels and modules. `None`: no source is known to have changed, so only the normal expiry applies.
     removed.extend(crate::disk::kernel::stage::remove_unused(paths, None)?);
     removed.extend(super::keeper::remove_dead(paths)?);
     removed.extend(images::remove_half_made(paths)?);

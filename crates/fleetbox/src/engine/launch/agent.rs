@@ -21,6 +21,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A new VM goes without an agent if an earlier release is running its cluster. It then needs a cold boot, because
 /// golden snapshots include the agent.
+///
+/// `known` is the VM's record if it exists. Such a VM, or one from a named snapshot, already has its NICs, so `check`
+/// refuses it instead if they include the control NIC.
 pub(super) fn fit_to_holder(launch: &mut Launch, known: Option<&VmRecord>) {
     let request = &mut launch.request;
     if launch.has_old_holder && known.is_none() && !matches!(request.origin, Origin::Snapshot(..)) {
@@ -64,5 +67,6 @@ pub(super) async fn cannot_run(session: &Session) -> bool {
     // Silence alone proves nothing on a busy host, so check over SSH that the agent's ready file is missing too.
     let mut check = Command::new(session.with_via(Via::Ssh), "test");
     check.args(["!", "-e", READY_FILE]).sudo().for_fleetbox().polling().timeout(CHECK_TIMEOUT);
+    // A check that fails to run proves nothing either, so the VM keeps its agent.
     check.run().await.is_ok()
 }

@@ -99,8 +99,9 @@ pub(super) async fn boot(
             // The VM never ran. Remove it, so that the next attempt can use different options.
             optional::remove_dir_atomically(launch.member().dir())?;
         }
-        // Tell the retry loop if a boot may replace the failed restore. It may for a warm start, whose snapshot is only
-        // a cache, and for a snapshot in the old format 1, whose compatibility cannot be fully checked in advance.
+        // Tell the retry loop if a boot may replace the failed restore. It may for a warm start, which only restores a
+        // cached first boot to save time, and for a snapshot in the old format 1, whose compatibility cannot be fully
+        // checked in advance. With `saved.boots`, the attempt was already a boot from the saved disks.
         if error.kind() == ErrorKind::SnapshotUnusable
             && let Some(saved) = prepared.saved.filter(|saved| !saved.boots)
             && (request.origin == Origin::Warm || saved.is_format_1)
@@ -139,6 +140,7 @@ async fn write_files(
         fixtures::renew((launch.sources(), &siblings.packed), cluster, &record).await?;
         return Ok((record, None));
     }
+    // A saved guest already trusts fleetbox's login key of one type, so a VM that is created from it keeps that type.
     let keys = match saved {
         Some(saved) => KeyKind::of(&saved.member.record.host_key),
         None => key_kind_for(image, spec),
@@ -211,6 +213,7 @@ async fn boot_until_alive(
         if let Some(granted) = memory {
             granted.apply_to(&mut plan);
         }
+        // Some QEMU versions crash an emulated guest unless all its vCPUs share one thread.
         threads::limit(&mut plan).await;
         // Log the boot first, since this future may be dropped while the request is in flight.
         launch.undo_log.note_booting();
@@ -232,11 +235,13 @@ async fn boot_until_alive(
             }
         }
         if let Some(granted) = memory {
+            // Other starts need the holder's PID to measure how much of this memory reservation is already in use.
             granted.record_holder(hold)?;
         }
         progress.begin(if restored { Stage::Ssh } else { Stage::Firmware });
         // Silence is only worth detecting here if the guest can be booted again under emulation. Otherwise it gets its
-        // whole boot timeout, and then fails with `BootCause::Silent`.
+        // whole boot timeout, and then fails with `BootCause::Silent`. A restored guest has already answered the
+        // holder.
         let emulated = if restored { None } else { start.emulated(&record.spec) };
         let Some(emulated) = emulated else { return Ok((accel, backend)) };
         if !ready::is_silent(hold, &console).await? {
@@ -249,6 +254,7 @@ async fn boot_until_alive(
         ));
         client.act(&record.name, MemberAction::POWER_CUT).await?;
         start = emulated;
+        // Which QEMU bugs must be avoided depends on the accelerator, which has just changed.
         start.workaround =
             qemu_workaround(launch, &start.choice, &record.spec, start.image_kernel()).await;
     }

@@ -28,7 +28,8 @@ pub(super) async fn add(
     source: SavedVm,
 ) -> Result<Option<StagingDir>> {
     let image = &prepared.image.0;
-    // A derived image has booted before, so it contains its caches.
+    // `source` is the other golden snapshot. Both VMs must be stock, so that its caches are the ones that this boot
+    // would compute. An image with layers has booted before, so it already contains its caches.
     let is_suitable = depends_only_on_image(&request.spec)
         && depends_only_on_image(&source.member.record.spec)
         && image.layers.is_empty();

@@ -40,6 +40,7 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
         let resolved = sources.spec(spec)?;
         fixtures(paths, &resolved)?;
         additions::check(paths, &resolved)?;
+        // `resolved` only covers the kernel files, so each disk's source is located separately.
         spec.disks.iter().try_for_each(|disk| additions::check_disk(sources, disk))?;
     }
     // These values are used later. Parsing them now reports a malformed variable early.
@@ -54,6 +55,8 @@ pub(super) fn request(paths: &Paths, request: &StartRequest) -> Result<()> {
 /// Checks that the host files which an existing VM needs for its next boot are still usable.
 pub(super) fn existing_vm(sources: Sources<'_>, record: &VmRecord) -> Result<()> {
     let paths = sources.paths;
+    // A remote caller's paths refer to its own computer. If it has not uploaded the files again, the VM keeps its
+    // current copies.
     if sources.sent.is_none() {
         let hint = format!(
             "restore the directory, or run `fleetbox rm {}` and create the VM again",

@@ -59,7 +59,8 @@ pub(crate) async fn start(
     // The launches move into tasks that may be aborted, so keep what a rollback needs.
     let asked: Vec<_> =
         launches.iter().map(|it| (it.request.clone(), it.undo_log.clone())).collect();
-    // If the members waited for their memory one by one, two clusters could wait for each other.
+    // Reserve memory for all members at once. If they waited one by one, two clusters could each get a part and wait
+    // for each other. `true` marks this as a cluster start, and the wait is reported as the first member's progress.
     let requests: Vec<_> = asked.iter().map(|(request, _)| request).collect();
     let mut granted =
         admission::admit_all(paths, &requests, &plan.cluster, &progress.of(0), true).await?;
@@ -108,6 +109,7 @@ fn assign_indices(paths: &Paths, plan: &mut ClusterPlan) -> Result<()> {
         return Err(too_many_members(&plan.cluster, taken.len() + new_members.len()));
     }
     for request in new_members {
+        // A requested index is only a preference. Two members cannot share one, since it determines their address.
         let asked = request.index.filter(|index| !taken.contains(index));
         let index = asked.unwrap_or_else(|| record::lowest_free(&taken));
         taken.push(index);
@@ -135,6 +137,7 @@ impl MemberStarts {
         launches: Vec<Launch>,
         boots: Option<usize>,
     ) -> Result<Self> {
+        // The slots limit the CPU load of boots. A member that is already running only has to be joined.
         let status = Client::new(cluster.socket()).find().await?;
         let members = status.into_iter().flat_map(|status| status.members);
         let running: Vec<Name> = members.filter(|vm| vm.running).map(|member| member.vm).collect();

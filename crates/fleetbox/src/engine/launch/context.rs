@@ -53,6 +53,7 @@ impl Launch {
         mut request: StartRequest,
         progress: ProgressSink,
     ) -> Result<Self> {
+        // `FLEETBOX_NETWORK` overrides the kind of network that the request asks for.
         request.network = named_kind(request.network)?;
         check::request(paths, &request)?;
         let cluster = place::cluster_for(paths, &request.name, request.cluster.as_ref())?;

@@ -53,6 +53,7 @@ pub(super) async fn create(
     let mut record = new_record(request, cluster, choice, (image, saved), &host_key)?;
     if let Some(saved) = saved {
         saved.record_origin(&mut record);
+        // A fresh guest generates its own machine ID, but a fork would inherit the saved one.
         record.machine_id = Some(restore::new_machine_id()?);
     } else if launch.has_old_holder {
         record.set_agent(AgentState::Absent);
@@ -98,6 +99,8 @@ pub(super) async fn create(
         _ => {}
     }
     write_seed(&record, &member, (&client_key, &host_key), &instance)?;
+    // Only warn for the VM whose options the caller has just given: not for the temporary VM that becomes a golden
+    // snapshot, which would repeat the warnings, nor for a fork of a named snapshot.
     if matches!(request.origin, Origin::Boot | Origin::Warm) {
         // The warnings are about the user data, so the instance ID and the keys can be left empty.
         for warning in seed::warnings(&seed_spec(&record, "", "", "")) {
@@ -108,7 +111,9 @@ pub(super) async fn create(
     let known_host = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
     write_atomic(&member.known_hosts(), known_host.as_bytes())?;
     record.write(&member)?;
-    // Mark the VM before the rename makes it visible, in case this process dies right afterwards.
+    // The marker makes the cleanup delete the VM if this process dies before the start ends, so it must be there before
+    // the rename makes the VM visible. The argument says whether this boot runs user data, which cloud-init would not
+    // resume after an interruption.
     undo_log.mark_unfinished(&member, saved.is_none() && !is_default(&record.spec.user_data))?;
     let target = cluster.member(&record.name);
     // VM names are unique across clusters, which the cluster lock alone cannot ensure.
@@ -234,6 +239,7 @@ fn write_seed(
     let spec = seed::SeedSpec { origin: instance.origin, ..spec };
     if record.spec.kernel.lean && record.backend.capabilities().guest {
         let id = record.machine_id.clone().map_or_else(restore::new_machine_id, Ok)?;
+        // A lean boot skips systemd, so its init script has to start udev if the VM has non-standard devices.
         let has_devices = record.spec.all_disk_slots() > 0
             || record.spec.hardware.is_special()
             || !record.spec.hardware.qemu_args.is_empty();
@@ -272,7 +278,7 @@ fn seed_spec<'a>(
 }
 
 /// Renders the seed for this login key and user data, with placeholders for everything specific to one VM. The text is
-/// hashed into the keys of golden snapshots and provisioned roots.
+/// hashed into the cache keys of golden snapshots and of the root disks that lean boots reuse.
 pub(super) fn seed_shape(
     client_key: &KeyPair,
     VmSpec { user_data, .. }: &VmSpec,

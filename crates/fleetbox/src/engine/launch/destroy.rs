@@ -22,6 +22,7 @@ const SHUTDOWN_SCAN_BYTES: u64 = 1 << 20;
 pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) -> Result<()> {
     // An earlier fleetbox, written in Go, shares the state directory. Its VMs are never modified.
     go_tool::refuse(&cluster.member(vm))?;
+    // Starts hold this lock while they boot a member, so none can boot the VM between the power cut and the removal.
     let cluster_lock = match lock::lock(&cluster.lock(), || ()).await {
         // Without the directory there is nothing to destroy.
         Err(_) if !cluster.dir().exists() => return Ok(()),
@@ -37,6 +38,8 @@ pub(crate) async fn destroy(cluster: &ClusterPaths, client: &Client, vm: &Name) 
 /// Presses the power button, and cuts the power after the grace time. Does nothing if the VM is stopped.
 pub(crate) async fn stop(paths: &Paths, vm: &VmId, grace: Duration) -> Result<()> {
     let client = Client::new(paths.cluster(&vm.cluster).socket());
+    // The holder presses the button and enforces the grace time. A guest that ignores the button would wait out that
+    // time and then lose power, so it is also asked from inside, unless the caller allows no time at all.
     let ssh_fallback = async {
         if let Err(e) = power_off_from_inside(paths, vm, &client, grace).await {
             log::debug!("{} was not asked to power off: {}", vm.name, e.report());
@@ -71,6 +74,7 @@ async fn power_off_from_inside(
     tokio::time::sleep((grace / 10).min(timeouts::STOP_GRACE)).await;
     let console =
         logs::from(&member.console(), &mut offset, SHUTDOWN_SCAN_BYTES).unwrap_or_default();
+    // The fake backend has no guest system in which to run `systemctl`.
     if memchr::memmem::find(&console, b"Stopping ").is_none()
         && let Some(record) = VmRecord::read(&member)?.filter(|it| it.backend.capabilities().guest)
     {

@@ -56,6 +56,8 @@ pub(super) async fn replace_failed(
 pub(super) fn compare(Launch { request, progress, .. }: &Launch, record: &VmRecord) -> Result<()> {
     let name = &record.name;
     let has = &record.spec;
+    // `given` lists the options that the caller has set explicitly, so a mere default is never compared. Ignoring a
+    // stricter egress policy would let the guest reach what the caller meant to block, so a note is not enough.
     if request.given.contains("egress") && !is_within(&has.egress, &request.spec.egress) {
         let has = &has.egress;
         let asked = &request.spec.egress;

@@ -28,11 +28,14 @@ pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) 
 pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -> Result<Choice> {
     check_accel(request, choice.backend, arch)?;
     let is_strict = request.fallback == Fallback::Never;
+    // A choice has a note if it is already a fallback. The note says why the best option is unusable.
     if is_strict && let Some(why) = &choice.note {
         return Err(Error::new(ErrorKind::Unsupported, "the preferred backend cannot be used")
             .because(why)
             .hint("fix the cause, or choose a backend with FLEETBOX_BACKEND"));
     }
+    // Later steps could still switch: `only` forbids moving to QEMU for lack of firmware, and `next` is the backend to
+    // try if this VMM fails to start.
     if is_strict || request.backend.is_some() {
         choice.only = true;
         choice.next = None;
@@ -45,6 +48,7 @@ pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -
 /// Silence only points to a broken hypervisor if the guest is known to work. With the caller's kernel or arguments it may be
 /// the very bug that the test is looking for.
 pub(super) fn may_retry_emulated(request: &StartRequest, spec: &VmSpec) -> bool {
+    // The retry always uses QEMU, so it could override a backend that the user has chosen.
     let names_backend = request.backend.is_some() || env::os(env::BACKEND).is_some();
     let is_stock = !spec.has_own_kernel_code()
         && spec.kernel.args.is_empty()

@@ -47,7 +47,10 @@ pub(super) async fn wait(
     if ready.is_ok() && accel.is_some() && !restored {
         ready = fixtures::wait_until_mounted(&session, &record).await;
     }
+    // Note now whether the boot itself has succeeded. A later failure, such as in the user data, is cleaned up
+    // differently, and says nothing about `failed_restore`.
     let is_up = ready.is_ok();
+    // A start that has joined waits for this too, because its caller must not get a half-configured guest either.
     if is_up && !restored {
         let timeout = limit.passed(&console);
         ready =

@@ -70,7 +70,8 @@ pub(super) async fn pack(
 ) -> Result<()> {
     let mut to_pack: Vec<_> = (0..fixtures.len()).collect();
     if let Some(drives) = sources.drives(fixtures)? {
-        // A remote caller packs every drive, except one with modules that were fitted to the image on this host.
+        // A remote caller packs every drive, except one with kernel modules that had to be combined with the image's
+        // own. Only this host has the image, so it packs that drive again.
         let has_modules = sources.staged.is_some_and(|staged| staged.modules.is_some());
         to_pack.retain(|index| has_modules && fixtures[*index].guest == MODULES);
         for (index, blob) in drives.iter().enumerate().filter(|it| !to_pack.contains(&it.0)) {
@@ -82,6 +83,7 @@ pub(super) async fn pack(
     {
         return Ok(());
     }
+    // Pack what could not be linked. For the kernel modules, this uses the prepared directory, not the caller's path.
     let fixtures = sources.staged_fixtures(fixtures);
     let member = member.clone();
     work::run("pack fixtures", move |cancel| {

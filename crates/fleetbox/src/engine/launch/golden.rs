@@ -5,8 +5,9 @@
 //! that configuration. Concurrent starts wait on a lock for that key, and then use the same snapshot. If no snapshot
 //! can be saved, the start falls back to a cold boot.
 //!
-//! There are two cache keys: `key` identifies a whole snapshot, and `root_key` only its root disk, which lean boots and
-//! boot caches reuse. Any change to the hashed bytes invalidates users' caches.
+//! There are two cache keys: `key` identifies a whole snapshot, and `root_key` only its root disk. That disk is reused
+//! by *lean boots*, which skip cloud-init and so need a configured disk, and as a source of *boot caches*, such as
+//! compiled AppArmor profiles. Any change to the hashed bytes invalidates users' caches.
 
 use std::time::Duration;
 
@@ -124,6 +125,7 @@ async fn find_or_make(launch: &Launch, prepared: &PreparedLaunch) -> Result<Gold
     if let Some(reason) = miss_reason(launch, prepared)? {
         progress.note(format!("cannot reuse the cached golden snapshot: {reason}"));
     }
+    // Clear away the partial snapshots of killed processes.
     snapshot::remove_half_made(&paths.goldens())?;
     // Whatever is left in the directory is not a usable golden snapshot.
     match snapshot::remove(&dir) {
@@ -229,6 +231,7 @@ pub(super) async fn key(
     let golden_spec = spec_of(request);
     let inputs = json!({
         "release": env!("CARGO_PKG_VERSION"),
+        // The VMM, virtual hardware and host, which a restore must match, and the kernel or firmware that is booted.
         "maker": start.maker_of(&request.spec.machine())?,
         "from": start.shape(&request.spec)?,
         // Host ports are left out, because a test's listener gets a different port in each run.
@@ -238,6 +241,7 @@ pub(super) async fn key(
         "image": &image.0.digest,
         "files": stamps,
         "seed": create::seed_shape(&client_key, &request.spec)?,
+        // These guest programs are saved while they run. The helper gives each restored copy its own identity.
         "helper": snapshot::helper_version(),
         "agent": guest::agent::version(),
         "init": request.spec.kernel.lean.then(|| guest::digest(&[guest::boot::LEAN, guest::boot::LEAN_POWER])),
@@ -326,6 +330,7 @@ pub(super) fn new_launch(launch: &Launch, choice: &Choice) -> Result<Launch> {
         cluster: None,
         index: None,
         label: None,
+        // The snapshot must be made with the backend and network that the caller's VM will restore it on.
         backend: Some(choice.backend),
         network: Some(choice.network),
         spec: spec_of(request),

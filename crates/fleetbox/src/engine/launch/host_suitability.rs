@@ -15,6 +15,7 @@ use crate::store::{place, record};
 /// Reports whether this host already has one of the VMs or their cluster, has a golden snapshot that probably fits, or
 /// would boot them cold. An error explains why they cannot run here.
 pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Result<HostOffer> {
+    // Existing VMs can only run here, so the checks below, which are for new VMs, must not rule this host out.
     for name in names {
         // Look for members, not for the directory, which outlives the cluster's last VM until its holder process has
         // exited. Counting that would send a new VM here without any check of this host, even if its copy of the image
@@ -31,8 +32,9 @@ pub(crate) fn of(paths: &Paths, names: &[Name], requests: &[StartRequest]) -> Re
             images::check(paths, &spec.image, spec.arch)?;
         }
     }
-    // This approximates the golden snapshot's key without fetching the image. An uploaded image has a different name on
-    // this host, so such names are not compared.
+    // The real key of a golden snapshot would require fetching the image. An approximation is enough, because a wrong
+    // guess only costs a cold boot. An image that the caller names by path is called `sent-…` once it is uploaded, so
+    // neither form is compared.
     let shape = |spec: &VmSpec| {
         (
             Some(spec.image.clone()).filter(|it| !it.contains('/') && !it.starts_with("sent-")),

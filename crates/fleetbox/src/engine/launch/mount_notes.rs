@@ -30,6 +30,8 @@ pub(super) fn note_colons(spec: &VmSpec, progress: &ProgressSink) {
 
 /// Warns if shared mappings will fail on live mounts. Programs only report "No such device" or an I/O error.
 pub(super) async fn note_missing_mmap(session: &Session, spec: &VmSpec, progress: &ProgressSink) {
+    // A live mount shares a host directory over FUSE. It is uncached by default, and only uncached files have the
+    // problem.
     if spec.mounts.is_empty() || env::mount_cache() {
         return;
     }

@@ -32,6 +32,8 @@ pub(super) struct StartPermit {
 impl StartPermit {
     pub(super) async fn new(launch: &Launch) -> Result<Self> {
         let cluster = launch.paths.prepare(&launch.cluster.name()?)?;
+        // Siblings share the cluster lock, so without turns each would find no holder and spawn one, and none would see
+        // the addresses in the others' records.
         let mut turn = launch.siblings.queue.clone().lock_owned().await;
         // Reuse the cluster lock if a sibling still holds it. The queue's reference is weak, so the lock is released
         // with the last permit.

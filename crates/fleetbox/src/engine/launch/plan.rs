@@ -36,6 +36,7 @@ pub(super) struct PlannedStart {
     /// Whether this start creates the VM, so that its seed is known to come from this release.
     pub is_new: bool,
     pub may_retry_emulated: bool,
+    /// A change to the virtual hardware that avoids a bug in this QEMU version.
     pub workaround: Option<QemuWorkaround>,
     /// A remote caller's ports, each paired with the port that stands in for it on this host.
     pub lent_ports: Option<Vec<(u16, u16)>>,
@@ -58,6 +59,8 @@ pub(super) fn plan_start(
     (_, source): &BootableImage,
     progress: &ProgressSink,
 ) -> Result<PlannedStart> {
+    // `source` says whether a kernel could be extracted from the image (`Kernel`), or only the image's boot loader can
+    // find it (`Loader`). A direct boot of that kernel is the default, but requested firmware takes precedence.
     let (choice, boot) = match (source, spec.hardware.firmware) {
         // The fake backend has no image to boot.
         (BootSource::Nothing, _) => (choice, Boot::Nothing),
@@ -153,6 +156,7 @@ impl PlannedStart {
         // matches arguments such as `norandmaps`.
         let runs_scripts = spec.user_data.has_scripts() && !spec.kernel.lean;
         let is_decided = spec.kernel.args.contains("rand") || env::without_aslr() || runs_scripts;
+        // An existing VM may have the seed of an older release, which would never turn ASLR back on.
         let defers_aslr = self.is_new && self.choice.accel == Accel::Tcg && !is_decided;
         format!(
             "{}{}",
@@ -346,6 +350,7 @@ impl PlannedStart {
             Boot::Firmware(_) => firmware_for(&choice, spec)?,
             boot => boot.clone(),
         };
+        // The workaround was chosen for the previous VMM and accelerator.
         Ok(Self { choice, boot, workaround: None, ..self.clone() })
     }
 

@@ -52,6 +52,7 @@ pub(super) async fn prepare(
     launch: &mut Launch,
     known: Option<&VmRecord>,
 ) -> Result<PreparedLaunch> {
+    // A snapshot is only the source of a new VM. An existing VM boots its own disk, whatever the request names.
     let mut saved = match &launch.request.origin {
         Origin::Snapshot(of, _) if known.is_none() => Some(restore::open_named(&launch.paths, of)?),
         _ => None,
@@ -67,6 +68,7 @@ pub(super) async fn prepare(
             launch.request.origin = Origin::Boot;
         }
     }
+    // The backend is chosen first, because the fake backend needs no image.
     let image = image(launch, known, saved.as_ref(), &choice).await?;
     let spec = known.map_or(&launch.request.spec, |record| &record.spec);
     if let Some(firmware) = spec.hardware.firmware
@@ -86,7 +88,8 @@ pub(super) async fn prepare(
     start.workaround = qemu_workaround(launch, &start.choice, spec, image_kernel).await;
     if let (Some(saved), Origin::Snapshot(_, forking)) = (&mut saved, &launch.request.origin) {
         // A fork boots from the saved disks instead of restoring the saved memory if the caller asks for that, or if
-        // this host cannot restore the memory and the caller allows the fallback.
+        // this host cannot restore the memory and the caller allows the fallback. `fit` checks that, and on success
+        // replaces the workaround chosen above with the one that the VM was saved with.
         if *forking == Forking::Boot {
             saved.boots = true;
         } else if let Err(error) = saved.fit(&mut start) {
@@ -208,6 +211,8 @@ async fn image(
 ) -> Result<BootableImage> {
     let spec = &request.spec;
     let image_of = |record: &VmRecord, layers: Vec<PathBuf>| -> Result<CachedImage> {
+        // The disk is an overlay, so it is garbage if its image has changed. Both calls check that. Only the second
+        // names the VM in its error, which would be misleading for a snapshot.
         known.map_or_else(|| record.check_base_image(), VmRecord::check_image)?;
         Ok(CachedImage {
             _in_use: None,

@@ -73,6 +73,7 @@ impl Probe {
         }
         let start = PlannedStart::plain(Choice { network: self.network, ..choice }, boot);
         let state_dir = self.paths.root().to_owned();
+        // `keeps_kernel` stops the holder from searching the dummy disk for a newer kernel.
         let plan = BootPlan { state_dir, keeps_kernel: true, ..start.plan(&record, &member)? };
         let _hold = self.client.hold(Some(&record.name)).await?;
         self.client.boot(plan).await?;

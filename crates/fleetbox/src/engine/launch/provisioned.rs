@@ -51,6 +51,8 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
         kernel,
         ..
     } = request.spec.clone();
+    // Keep what ends up on the disk (its size, certificates, proxy and user data), and the network access that the user
+    // data may need. The rest is reset, so that the boot is a stock one.
     let memory_mib = memory_mib.max(MEMORY_MIB_MIN);
     let mut spec = VmSpec {
         image,
@@ -67,6 +69,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
     };
     // Keep `fips`, because it decides which type of SSH key is installed.
     spec.kernel.args = kernel.argument("fips").map_or_default(|mode| format!(" fips={mode}"));
+    // The caller's timeout was meant for a lean boot, and `keep_failed` would rule out a golden snapshot.
     let request = StartRequest {
         spec,
         origin: Origin::Golden,
@@ -79,6 +82,7 @@ async fn make(Launch { paths, request, progress, memory, .. }: &Launch) -> Resul
     let mut stock =
         Launch { memory: memory.clone(), ..Launch::new(paths, request, progress.clone())? };
     let mut prepared = prepare(&mut stock, None).await?;
+    // Prefer a whole golden snapshot, which later starts without `lean` can restore too.
     golden::provide(&stock, &mut prepared).await?;
     match prepared.saved.take() {
         Some(saved) => Ok(saved),

@@ -107,6 +107,7 @@ impl Readiness {
         // A warm start restores a snapshot that was only saved after its guest had accepted a login.
         let trusts_login = request.trusts_login || request.origin == Origin::Warm;
         match (request.via, is_restored) {
+            // Without the agent, SSH is the only way into the guest, so nothing less than a login will do.
             _ if record.agent != AgentState::Running => Self::Login,
             (Via::Agent, true) => Self::Restore,
             (Via::Agent, false) => Self::LoginOrEndOfBoot,
@@ -146,7 +147,8 @@ pub(super) async fn wait(
         outcome = reach(session, readiness, &refusal, progress) => outcome,
         ended = wait_for_exit(vm, hold) => Err(ended),
         why = watch_console(&mut follower, stage_progress, &refusal) => {
-            // The console announces emergency mode a moment before the agent does.
+            // A caller that uses the agent can work with a guest in emergency mode. The console announces that mode a
+            // moment before the agent does, so ask the agent once more before failing.
             let is_usable = readiness == Readiness::LoginOrEndOfBoot && agent::finished_boot_id(session).await.is_ok();
             if is_usable { Ok(()) } else { Err(Error::new(ErrorKind::BootFailed, why)) }
         }

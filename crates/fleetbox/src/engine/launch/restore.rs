@@ -53,6 +53,7 @@ impl SavedVm {
             record.members.iter().map(|member| (&member.record.name, member.record.address));
         let others = addresses.filter(|(name, _)| *name != vm);
         let fellows = others.map(|(_, address)| address).collect();
+        // A VM that was saved alone has no peers that remember its name.
         let alias = (record.members.len() > 1).then(|| vm.clone());
         let Some(member) = record.members.into_iter().find(|m| m.record.name == *vm) else {
             return Err(Error::new(
@@ -96,9 +97,11 @@ impl SavedVm {
 
     /// Checks that the planned VMM, virtual hardware and host match those that saved the VM.
     pub(super) fn check(&self, start: &PlannedStart) -> Result<()> {
+        // A *maker* describes those three. `current` is the one that would be recorded if this start saved the same VM.
         let mut current = start.maker(&self.member.record)?;
         if self.is_format_1 {
-            // Leave the hardware hash out of the comparison.
+            // Format 1 has no comparable hash of the hardware, so copy the saved value to take it out of the
+            // comparison.
             current.machine.clone_from(&self.member.maker.machine);
             // That format says nothing about the host of an emulated VM.
             if start.choice.accel == Accel::Tcg {
@@ -182,6 +185,8 @@ impl SavedVm {
             device: saved.device(),
             stays_in_past: false,
             identity: Identity {
+                // The *snapshot helper*, a program that was saved running in the guest, waits for this token and then
+                // applies the identity.
                 token: self.member.token.clone(),
                 hostname: record.label().to_string(),
                 named_address: record.label.as_ref().map(|_| record.address),
@@ -191,6 +196,7 @@ impl SavedVm {
                 host_key_public: record.host_key.clone(),
                 nics: self.nics(record),
                 fellows: self.fellows.clone(),
+                // The helper in such a snapshot supports only one NIC and IPv4.
                 has_first_helper: self.is_format_1,
             },
             // Saved fixtures are still mounted. Otherwise the fork has new drives, which its guest must mount.

@@ -40,6 +40,7 @@ pub(crate) async fn revert(
             .hint("save it first: `fleetbox snapshot save VM NAME`"));
     };
     let saved = restore::open_named(paths, of)?;
+    // The VM stays on the running cluster's network.
     launch.request.network = Some(launch.client.status().await?.network);
     let PreparedLaunch { mut start, .. } = prepare(&mut launch, Some(&record)).await?;
     let Launch { request, cluster, client, progress, .. } = &launch;
@@ -56,6 +57,8 @@ pub(crate) async fn revert(
         // Other processes that start or remove the VM wait for this lock, and then find the VM running or stopped.
         let _cluster_lock = lock::lock(&cluster.lock(), || ()).await?;
         let record = replace_member_dir(cluster, &member, &record, &saved)?;
+        // The saved guest may have another VM's host key. The restore installs this VM's own, which is stored in its
+        // seed (the drive that configures the guest), so that clients still accept it.
         let key = seed::host_key_private_openssh(&member.seed())?;
         // The VM keeps its memory reservation, so it skips admission.
         let memory = paths.memory_of(&record.cluster, &record.name);
@@ -107,6 +110,7 @@ fn replace_member_dir(
     record: &VmRecord,
     saved: &SavedVm,
 ) -> Result<VmRecord> {
+    // The record and the disks must match, so they are replaced together. A failure then leaves the old VM intact.
     let half_made = create_staging_dir(cluster.dir())?;
     let fresh = MemberPaths::at(half_made.path().to_owned());
     let layers = saved.member.layers.clone();
@@ -115,6 +119,7 @@ fn replace_member_dir(
     record.spec.disk_gib = saved.member.record.spec.disk_gib;
     disk::create_for(&record, &fresh.disk())?;
     saved.link_files(&fresh)?;
+    // These files belong to this VM rather than to the snapshot, so they are carried over.
     for (from, to) in [
         (member.seed(), fresh.seed()),
         (member.known_hosts(), fresh.known_hosts()),

@@ -1,6 +1,8 @@
 //! Maps the caller's paths to files on this host.
 //!
-//! A local caller's files are used in place. A remote caller's paths only resolve to the blobs that it has uploaded.
+//! A local caller's files are used in place. A remote caller's paths refer to its own computer, so they only resolve to
+//! *blobs*, the copies that it has uploaded. A *fixture* is a host directory that is packed into a read-only drive for
+//! the guest. A remote caller uploads the finished drives instead of the directories.
 
 use std::path::{Path, PathBuf};
 
@@ -55,6 +57,7 @@ impl Sources<'_> {
         let Some(sent) = self.sent else { return Ok(None) };
         // A blank drive has no files, so it needs no upload.
         let Some(first) = fixtures.iter().find(|it| !it.is_blank()) else { return Ok(None) };
+        // Drives are uploaded as one set for each VM, so the whole list must match. `first` is only for the error.
         let found = sent.drives.iter().find(|(specs, _)| specs == fixtures);
         let (_, blobs) = found.ok_or_else(|| not_sent(&first.host))?;
         Ok(Some(blobs.iter().map(|blob| self.paths.blobs().join(&blob.0)).collect()))

@@ -54,6 +54,8 @@ pub(super) async fn holder(cluster: &ClusterPaths, network: NetworkKind) -> Resu
     let opened = Hold::open(socket, cluster.dir(), network);
     match tokio::time::timeout(HOLDER_HANDSHAKE, opened).await {
         Ok(Ok(hold)) => Ok(hold),
+        // The process closed the socket without answering. An executable that lacks the hook does that, since it runs
+        // its own `main`.
         Ok(Err(e)) if e.kind() == ErrorKind::HolderDied => Err(unavailable(
             "no response from",
         )

@@ -55,7 +55,8 @@ pub(super) async fn run(mut launch: Launch) -> Result<Launched> {
     }
     launch.admit().await?;
     let started = Box::pin(retry_until_up(&mut launch)).await;
-    // The marker is for starts that are interrupted, so it is also cleared after a failure.
+    // A new VM may have a marker file that makes the cleanup delete it if this process dies. The start was not
+    // interrupted, so the marker is cleared even after a failure.
     let ended = launch.undo_log.clear_unfinished(&launch.member(), started.is_ok());
     let (record, session, hold) = started?;
     ended?;
@@ -147,7 +148,8 @@ async fn boot_or_join(launch: &mut Launch) -> Result<RunningVm, AttemptFailure> 
 /// Collects everything that the boot needs: the backend, image, kernel, and the snapshot or golden snapshot.
 async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<PreparedLaunch> {
     agent::fit_to_holder(launch, known);
-    // A fork of a named snapshot uses the saved kernel, so there is nothing to stage.
+    // *Staging* locates and unpacks the caller's kernel and modules. A fork of a named snapshot uses the saved kernel,
+    // so it has nothing to stage.
     let is_fork = known.is_none() && matches!(launch.request.origin, Origin::Snapshot(..));
     if !is_fork {
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);
@@ -170,9 +172,11 @@ async fn gather(launch: &mut Launch, known: Option<&VmRecord>) -> Result<Prepare
         && launch.request.origin != Origin::Golden
         && launch.request.spec.kernel.lean
     {
-        // A lean boot skips cloud-init, so a new VM needs a root disk that a full boot has already configured.
+        // A lean boot skips cloud-init, so a new VM needs a root disk that a full boot has already configured. With
+        // `Origin::Golden`, the caller of `make_ready` only wants the key, so nothing may be booted.
         Box::pin(provisioned::provide(launch, &mut prepared)).await?;
     }
+    // The second half of the staging reconciles the caller's modules with the image's, so it had to wait for the image.
     if let Some(staged) = launch.staged.take().map(Arc::unwrap_or_clone) {
         let is_cold = launch.request.origin == Origin::Boot;
         let spec = known.map_or(&launch.request.spec, |record| &record.spec);

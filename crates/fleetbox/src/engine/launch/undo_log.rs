@@ -43,8 +43,10 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Removes the marker after a start that was not interrupted. A VM in a group keeps it until all members are up. A
-    /// start that joined another start's VM only removes the marker if it succeeded.
+    /// Removes the marker after a start that was not interrupted. A VM in a group keeps it until all members are up.
+    ///
+    /// The VM's creator removes it even after a failure, because it has cleaned up by itself. A start that only joined
+    /// the VM removes it on success alone: after a failure, the VM may be just as unfinished as its creator left it.
     pub(super) fn clear_unfinished(&self, member: &MemberPaths, is_up: bool) -> Result<()> {
         if self.0.is_all_or_none || !(is_up || self.created()) {
             return Ok(());

@@ -63,6 +63,7 @@ pub(super) async fn wait_until_applied(
     (record, session, hold): (&VmRecord, &Session, &mut Hold),
     timeout: impl Future<Output = Duration>,
 ) -> Result<()> {
+    // A lean boot does not run cloud-init, and the fake backend has no guest system.
     if is_default(&record.spec.user_data)
         || record.spec.kernel.lean
         || !record.backend.capabilities().guest
@@ -138,6 +139,7 @@ async fn query_outcome(
         if is_first_failure {
             launch.progress.note("waiting for the guest, which is rebooting or not responding");
         }
+        // After a reboot the old connection is dead, so make the next attempt open a new one.
         session.reset();
         backoff.pause().await;
     }
@@ -168,6 +170,8 @@ impl CloudInitOutcome {
             Some(errors) => errors.iter().filter_map(Value::as_str).collect(),
             None => vec!["cannot read the cloud-init result"],
         };
+        // A schema violation only fails the start if it made cloud-init ignore or misread something. The rest are
+        // notes.
         failures.extend(self.dropped_keys.lines().take(WARNINGS_MAX));
         let mut notes = Vec::new();
         let violations = self.schema.trim().trim_start_matches("Error:").trim_start();
@@ -197,6 +201,8 @@ impl CloudInitOutcome {
         }
         let mut notes: Vec<_> =
             notes.iter().map(|said| format!("cloud-init warning: {said}")).collect();
+        // cloud-init only fails a script if its last command fails, which is then among the errors above. It carries on
+        // after the other commands, so their failures are only pointed out.
         if !self.failed_commands.is_empty() {
             notes.push(format!(
                 "a user data command failed, but the following commands still ran:\n{}",

@@ -71,7 +71,11 @@ impl LocalEngine {
         host_suitability::of(&self.paths.open()?, &names, &requests)
     }
 
-    /// Reserves memory for the life of the lease, or until a start names the claim. Returns false if not enough is free.
+    /// Reserves memory for an upcoming start, so that concurrent callers with several hosts do not all choose this one.
+    /// Returns false if not enough is free.
+    ///
+    /// The reservation lasts until the lease is dropped, or until a start whose request carries this `name` takes it
+    /// over.
     pub(in crate::engine) async fn claim_memory(
         &self,
         mib: u64,

@@ -28,7 +28,8 @@ impl LocalEngine {
     pub(in crate::engine) async fn check_image(&self, reference: String, arch: Arch) -> Result<()> {
         let paths = self.paths.open()?;
         if reference.starts_with(PREFIX) {
-            // `check` accepts any key, without looking for its layer.
+            // This is `derived:KEY`, a derived image without a name. `check` accepts any key, so look for its layer
+            // here.
             images::layer::resolve(&paths, &reference, arch)?;
         }
         images::check(&paths, &reference, arch)
@@ -45,6 +46,7 @@ impl LocalEngine {
     }
 
     /// Imports the disk at `path`, or the blob that a remote caller has `sent` in its place.
+    /// With `with_backing`, the backing files of a qcow2 disk are read too.
     pub(in crate::engine) async fn import(
         &self,
         path: PathBuf,

@@ -25,6 +25,7 @@ impl LocalEngine {
         bytes_max: u64,
     ) -> Result<LogPiece> {
         let path = self.paths.log(&vm, log);
+        // `logs::from` advances `end` to the next piece. If the log was started afresh, it reads from the beginning.
         let mut end = offset;
         let bytes = logs::from(&path, &mut end, bytes_max.min(PIECE_BYTES_MAX))
             .map_err(|e| Error::io("read", &path, e))?;
@@ -53,6 +54,8 @@ impl LocalEngine {
         let console = self.paths.member(&vm).console();
         let (record, session) = session::record_and_session(&self.paths, &vm, None)?;
         let progress = self.progress();
+        // The first future reports the stages and ends at the timeout, which the caller turns into its own error. The
+        // second only ends if the boot is over and the guest still refuses logins.
         tokio::select! {
             () = diagnose::follow_reboot(&console, &progress, env::boot_timeout()?, is_reset) => Ok(()),
             error = ready::wait_for_failed_reboot(&record, &session, &console) => Err(error),

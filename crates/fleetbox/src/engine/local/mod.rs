@@ -31,6 +31,7 @@ pub(crate) struct LocalEngine {
 impl LocalEngine {
     /// The receiver of events for an operation on a single VM.
     fn progress(&self) -> ProgressSink {
+        // There is one listener for each VM of the call, so a single VM has the first.
         self.listeners.of(0)
     }
 
@@ -39,6 +40,8 @@ impl LocalEngine {
         Client::new(self.paths.cluster(cluster).socket())
     }
 
+    /// The VM's entry for the OpenSSH client. Its proxy command runs the `fleetbox` executable, and sets
+    /// `FLEETBOX_HOME` itself, because the client may run with any environment.
     pub(super) fn ssh_config(&self, record: &VmRecord, fleetbox: &Path) -> String {
         let identity = self.paths.key(KeyKind::of(&record.host_key).name());
         let known_hosts = self.paths.member(&record.id()).known_hosts();

@@ -28,9 +28,11 @@ impl LocalEngine {
         Ok(Leased::new((), search::claim(&self.paths.open()?, &name)?))
     }
 
-    /// Records disk writes into a snapshot's directory, until the workload signals its end with a last mark. Sends an
-    /// event once recording has begun. The workload has one recording for each `model`, and the recordings of
-    /// recoveries and faults have a `number` instead.
+    /// Records disk writes into a snapshot's directory, until the workload signals its end. Sends an event once
+    /// recording has begun, so that the caller can start the workload while this call is still running.
+    ///
+    /// `model` and `number` select the file. The workload is recorded once for each crash model. A test also records
+    /// recoveries from crash states and runs with an injected I/O error, and numbers those instead.
     pub(in crate::engine) async fn record_writes(
         &self,
         vm: VmId,

@@ -42,6 +42,8 @@ impl LocalEngine {
         vm: VmId,
         loaded: Option<BTreeSet<String>>,
     ) -> Result<Option<GivenCode>> {
+        // The health check compares the result with what the guest runs. Detecting rebuilds reads the caller's original
+        // files, so this runs on a worker thread.
         let paths = self.paths.clone();
         work::run("compare kernel builds", move |cancel| {
             let member = paths.member(&vm);
@@ -77,6 +79,7 @@ impl LocalEngine {
     /// Creates and boots a VM, or joins one that is running. The result keeps it running until the caller has taken it
     /// over.
     pub(in crate::engine) async fn start(&self, request: StartRequest) -> Result<Leased<Launched>> {
+        // The lease is empty, because `launched` itself contains the connection that keeps the VM running.
         let launched = start::start(&self.paths.open()?, request, self.progress()).await?;
         Ok(Leased::new(launched, ()))
     }

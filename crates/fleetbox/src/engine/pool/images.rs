@@ -1,7 +1,11 @@
 //! Applies image operations to every host of a pool, so that tests can run on any of them.
 //!
-//! A host that misses a rebuild keeps the old image under the same name, and a test there would pass on old code. So the caller
-//! notes such hosts, and placement avoids them for that image until a later build reaches them.
+//! A host that misses a rebuild keeps the old image under the same name, and a test there would pass on old code. So a
+//! marker file on this computer records each such host, and no VM of that image is placed there until a later build
+//! reaches it.
+//!
+//! Each of the pool's `members` is one address in its list: a single host, or a group of Kubernetes pods that are one
+//! host each. An `Engine` is the handle to one host.
 
 use std::path::PathBuf;
 
@@ -36,15 +40,22 @@ impl HostPool {
         Ok(merged)
     }
 
-    /// Runs `make` on each host in turn. The first host that answers decides the result; later failures are reported as notes.
-    /// `replaces` is the name whose content may change.
+    /// Runs `make`, which pulls, imports or builds an image, on each reachable host in the order of the pool's list.
+    /// Returns the first host's result. `replaces` is the image name whose content may change, if there is one.
+    ///
+    /// The hosts take turns, so a broken recipe fails only once, and their stages do not interleave in the one progress
+    /// sink that they share.
     pub(crate) async fn make_image<F: Future<Output = Result<ImageInfo>>>(
         &self,
         replaces: Option<&str>,
         make: impl Fn(Engine) -> F,
     ) -> Result<ImageInfo> {
         let engines = self.answering().await?;
+        // `answering` fails if every address is down, so this error is only a safeguard. It names the first address.
         let (first, others) = engines.split_first().ok_or_else(|| no_pod_fits(&self.members[0]))?;
+        // If this fails, no host has the new image yet, so they all still agree and the operation can simply fail. Once
+        // it succeeds, returning early would leave the other hosts with the old image and no marker. Their failures
+        // therefore only cause a warning and a marker.
         let image = Box::pin(make(first.clone())).await?;
         // Hosts that did not answer have missed this build too.
         let mut outdated = self.missing_from(&engines);
@@ -69,6 +80,7 @@ impl HostPool {
 
     /// Returns the bytes freed on all hosts together.
     pub(crate) async fn remove_image(&self, reference: &str, force: bool) -> Result<u64> {
+        // Hosts need not have the same images, so "not found" is only an error if every host says so.
         let mut freed_bytes = Vec::new();
         let mut not_found = None;
         for engine in self.answering().await? {
@@ -76,6 +88,7 @@ impl HostPool {
                 Err(error) if error.kind() == ErrorKind::NotFound => not_found = Some(error),
                 removed => freed_bytes.push(removed?),
             }
+            // The host has no copy any more, so it has no outdated one.
             mark_current(&engine, reference)?;
         }
         match not_found {
@@ -84,7 +97,8 @@ impl HostPool {
         }
     }
 
-    /// The addresses that none of these engines belongs to.
+    /// The pool's addresses that did not answer, given the `engines` that did. A group of pods counts as missing only
+    /// if none of its pods answered.
     fn missing_from(&self, engines: &[Engine]) -> Vec<String> {
         let pods: Vec<_> = engines.iter().filter_map(|engine| engine.link()?.route.pod()).collect();
         let missing = |member: &PoolMember| match member {
@@ -96,6 +110,7 @@ impl HostPool {
         self.members.iter().filter_map(missing).collect()
     }
 
+    /// The hosts that can be reached, in the order of the pool's list. The user is warned about the others.
     async fn answering(&self) -> Result<Vec<Engine>> {
         if let Some(engine) = self.single() {
             return Ok(vec![engine]);
@@ -107,12 +122,14 @@ impl HostPool {
     }
 }
 
-/// The file in the caller's state directory whose existence means that this host has an outdated copy of the image.
+/// The marker file, in this computer's state directory, whose existence means that the host's copy of the image is
+/// outdated.
 fn outdated_note(host: &str, image: &str) -> Result<PathBuf> {
     caller::shared_file("outdated", &format!("{image} {host}"))
 }
 
-/// A pod may be noted by its own name, or by the address of its group.
+/// The markers that can apply to a host. A pod is marked by its own name if its build failed, and by its group's
+/// address if the whole group was unreachable.
 fn outdated_notes(engine: &Engine, image: &str) -> Result<Vec<PathBuf>> {
     let names = engine.link().into_iter().flat_map(|link| [link.name(), link.address.clone()]);
     names.map(|host| outdated_note(&host, image)).collect()

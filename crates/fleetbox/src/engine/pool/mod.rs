@@ -148,11 +148,14 @@ impl HostPool {
         };
         let (absent, mut present): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_absent);
         check_unique(name, &present)?;
+        // A host that is down could have the name too, but failing for that would let one dead host block all the
+        // others.
         if let Some(OnHost { engine, value }) = present.pop() {
             self.report_skipped(&failures);
             return Ok(OnHost { engine, value: value? });
         }
-        // "Not found" would be a guess while a host is missing.
+        // "Not found" would be a guess while a host is down, so that host's error takes precedence. There is no error
+        // at all only if nobody was asked, which means that the pool consists of pod groups without running pods.
         let mut errors =
             failures.into_iter().chain(absent.into_iter().filter_map(|answer| answer.value.err()));
         Err(errors.next().unwrap_or_else(|| {

@@ -43,7 +43,7 @@ struct StartNeeds<'a> {
     demand: PodDemand,
 }
 
-/// The hosts that did not take the start at once.
+/// The hosts that were passed over because they were full or unsuitable, and the errors of those that failed.
 struct PassedHosts {
     hosts: Vec<OnHost<HostFit>>,
     failures: Vec<Error>,
@@ -110,6 +110,7 @@ impl HostPool {
         if let Some(engine) = self.single() {
             return Ok(engine);
         }
+        // Reject an invalid request before it makes us contact hosts or create a pod.
         needs.requests.iter().try_for_each(|request| request.spec.check())?;
         let survey = self.survey_for(&needs).await;
         let (mut owners, others): (Vec<_>, Vec<_>) = survey
@@ -206,8 +207,8 @@ impl<'a> StartNeeds<'a> {
         let mut checked = BTreeSet::new();
         for request in self.requests {
             let image = &request.spec.image;
-            // An image file of the caller is uploaded, so the host need not have it. Only the caller can tell such a
-            // file from a name such as `app-1.2`.
+            // `named.image` is the image as the caller wrote it. A file of the caller is uploaded, so the host need not
+            // have it. Only the caller can tell such a file from a name such as `app-1.2`.
             if send::is_path(&request.named.image) || !checked.insert(image) {
                 continue;
             }
@@ -215,13 +216,15 @@ impl<'a> StartNeeds<'a> {
                 // The greater fit is the worse one.
                 return Ok(fit.max(fit_of_refusal(error)?));
             }
-            // A host that has missed a rebuild of the image would run old code.
+            // A host that has missed a rebuild of the image would run old code. This is an error rather than a poor
+            // fit, because a poor fit can still be chosen as the last resort.
             check_current(engine, image)?;
         }
         Ok(fit)
     }
 
-    /// Claims memory on the best host that has enough. The claim lasts until the returned engine starts the VMs.
+    /// Claims memory on the best host that has enough, so that concurrent callers do not all count on the same free
+    /// memory. The claim lasts until the returned engine starts the VMs.
     async fn first_with_room(
         &self,
         mut hosts: Vec<OnHost<HostFit>>,

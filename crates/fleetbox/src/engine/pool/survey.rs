@@ -45,6 +45,8 @@ impl HostPool {
         ask: impl Fn(PoolHost) -> F,
         is_useful: fn(&T) -> bool,
     ) -> HostSurvey<T> {
+        // Until some host answers, giving up gains nothing, and the delay may be on the caller's side. The limit only
+        // applies to silence: a connected host may take as long as it needs.
         let patience = &HostPatience { began: Instant::now(), limit: Mutex::new(Duration::MAX) };
         let has_choice = self.single().is_none();
         let ask = &ask;
@@ -125,6 +127,8 @@ pub(super) fn no_pod_fits(member: &PoolMember) -> Error {
 
 impl<T> HostSurvey<T> {
     /// Two addresses in one namespace see the same pods, and each pod must count once.
+    /// Their settings may differ, so that the pod takes new VMs through only one of them. A useful answer therefore
+    /// wins.
     fn add(&mut self, answer: OnHost<T>, is_useful: fn(&T) -> bool) {
         match self.answers.iter_mut().find(|known| known.engine == answer.engine) {
             Some(known) if !is_useful(&known.value) => *known = answer,

@@ -111,10 +111,13 @@ pub(crate) fn prepare_save(
     link_backing_files(placed, member, saved)?;
     let DiskSave { copy, spare, .. } = save_plan(placed, saved);
     if placed.is_attached() {
-        // The guest is still writing, so the VMM fills the copy at the instant of the save.
+        // The guest is still writing, so the VMM fills the copy at the instant of the save. QEMU saves by migrating to
+        // a second process, which needs the same devices but cannot open files that are in use. It gets the spare, a
+        // throwaway disk.
         create_empty(&copy, placed.size_bytes)?;
         create_empty(&spare, placed.size_bytes)
     } else {
+        // No VMM has a detached disk open, so it can be copied right away.
         sparse::copy(&plan(placed, member).file, &copy)
     }
 }

@@ -50,6 +50,7 @@ pub(crate) async fn shorten(
             let files: Vec<PathBuf> = names.iter().map(|name| dir.join(name)).collect();
             DiskChain::open(&state_dir, &image, &files)
         };
+        // Merging all upper layers, not just the excess, leaves room for several more snapshots before the next merge.
         let (upper, kept) = layers.split_at(layers.len() - LAYERS_KEPT);
         let merged_name = new_name()?;
         let merged_path = dir.join(&merged_name);
@@ -57,6 +58,7 @@ pub(crate) async fn shorten(
         new_layers.extend_from_slice(kept);
 
         let old_chain = open_chain(&layers)?;
+        // The merged layer starts out empty, so the new chain reads like the kept layers until `merge` fills it.
         disk::create_overlay_on_layer(&merged_path, &kept[0], old_chain.length_bytes())?;
         merge(&old_chain, upper.len(), open_chain(&new_layers)?, &merged_path, cancel)?;
 

@@ -46,6 +46,7 @@ impl LinkActivity {
 
 impl Drop for BusyLink<'_> {
     fn drop(&mut self) {
+        // Restart first. Otherwise `silent_for` could briefly count the whole busy wait as silence.
         self.0.restart_clock();
         self.0.busy_count.fetch_sub(1, Ordering::SeqCst);
     }

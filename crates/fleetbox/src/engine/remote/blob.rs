@@ -121,6 +121,7 @@ pub(super) async fn send(
     let (chunk_sender, mut chunks) = tokio::sync::mpsc::channel(QUEUED_CHUNKS_MAX);
     let compress = work::run("pack a file", move |cancel| {
         for_each_chunk(&file, start_offset, length, |offset, chunk| {
+            // This only fails if `transmit` has given up, and then the host's answer reports why.
             drop(chunk_sender.blocking_send((offset, encode_chunk(offset, chunk)?)));
             cancel.check()
         })
@@ -181,8 +182,8 @@ pub(super) async fn receive(
     let partial_lock = lock::lock(&partial_path, || ()).await?;
     let partial = PartialBlob { path: partial_path, _lock: partial_lock };
     if let Ok(file) = nofollow::open_file(&blob, OFlags::RDONLY) {
-        // Postpone the blob's expiry. Only the access time may change, because the modification time is part of the
-        // keys of golden snapshots.
+        // Postpone the blob's expiry. Only the access time may change: the modification time is part of the cache keys
+        // of saved first boots that used this file.
         file.set_times(std::fs::FileTimes::new().set_accessed(SystemTime::now()))
             .map_err(|e| Error::io("write", &blob, e))?;
     } else {
@@ -256,6 +257,7 @@ pub(in crate::engine) async fn image(
     let alias = image_alias(sent);
     let blob = paths.blobs().join(&sent.0);
     make_private_dir(&paths.blobs())?;
+    // If several callers send the same image, one imports it, and the others wait and then find it.
     let _lock = lock::lock(&blob.with_extension("lock"), || ()).await?;
     if images::check(paths, &alias, arch).is_err() {
         if !blob.exists() {
@@ -289,6 +291,7 @@ pub(in crate::engine) fn remove_unused(paths: &Paths) -> Result<Vec<PathBuf>> {
     for entry in optional::entries(&paths.blobs())? {
         let path = entry.path();
         let Ok(metadata) = path.metadata() else { continue };
+        // An upload sets the modification time, and each reuse sets only the access time.
         if metadata.is_file() && is_old(metadata.accessed()) && is_old(metadata.modified()) {
             expired.push(path);
         }

@@ -73,7 +73,7 @@ pub(in crate::engine) fn notice(progress: &ProgressSink, text: &str) {
     }
 }
 
-/// The caller's own state directory, ready for notes and uploads.
+/// The caller's own state directory, ready for shared files and uploads.
 pub(super) fn own_paths() -> Result<Paths> {
     let paths = Paths::from_env()?.open()?;
     paths.prepare_root()?;
@@ -82,7 +82,7 @@ pub(super) fn own_paths() -> Result<Paths> {
     Ok(paths)
 }
 
-/// The path of a lock or note that this user's processes share.
+/// The path of a lock or marker file that this user's processes share. `key` may be any text, so it is hashed.
 pub(in crate::engine) fn shared_file(kind: &str, key: &str) -> Result<PathBuf> {
     Ok(own_paths()?.hosts().join(format!("{kind}-{}", hex(&Sha256::digest(key)[..12]))))
 }

@@ -30,7 +30,10 @@ struct TransportOutage {
 }
 
 impl HostLink {
-    /// Connects, and first provides an engine if the host has none.
+    /// Connects, and first provides an engine if the host has none. Over SSH, that means installing the binary, and for
+    /// a pod it may mean replacing the pod. A shell line is the user's own command, so fleetbox cannot repair it.
+    ///
+    /// The `_busy` guards keep a host pool from taking such a repair for a silent host.
     pub(super) async fn connect(
         &self,
         hello: SessionHello,
@@ -141,9 +144,12 @@ impl HostLink {
 
     /// Gives the error back if another transport could help, and fails otherwise.
     async fn check_resumable(&self, error: Error) -> Result<Error> {
+        // kubectl fails alike for a network outage and for a pod that has ended, but only the first is worth waiting
+        // for.
         if let Some(pod) = self.route.pod() {
             pod.check_alive().await?;
         }
+        // Any other kind, such as a mismatched build, would recur with every transport.
         if error.kind() == ErrorKind::HostUnreachable { Ok(error) } else { Err(error) }
     }
 }

@@ -255,6 +255,7 @@ impl HostLink {
     async fn run(&self, state: &watch::Sender<LinkState>) -> Result<!> {
         let progress = std::mem::take(&mut *unpoisoned(&self.progress));
         let grace = env::duration(env::HOST_GRACE)?.unwrap_or(DEFAULT_GRACE);
+        // Each transport opens with this. The random ID lets a replacement find the same session on the host.
         let hello = SessionHello {
             id: getrandom::u64().map_err(std::io::Error::from)?,
             resumes: false,
@@ -289,6 +290,8 @@ pub(super) async fn drive(
     io: impl AsyncRead + AsyncWrite + Unpin,
     on_connected: impl FnOnce(SendRequest<Bytes>),
 ) -> Result<!> {
+    // As on the engine's side, h2's limit on resets is lifted. Streams are dropped all the time, and h2 would take that
+    // for an attack and close the connection. Headers carry almost nothing, so their limit is small.
     let mut settings = h2::client::Builder::new();
     settings
         .initial_window_size(stream::STREAM_WINDOW_BYTES)

@@ -46,6 +46,7 @@ struct EngineKeeper {
     vm: VmId,
     host_key: String,
     agent: AgentState,
+    /// Notices the VM's end and cuts its commands off. Only set for a caller that does not itself keep the VM running.
     watch: Option<Arc<UnheldVmWatch>>,
     login: Mutex<Option<RemoteLogin>>,
 }
@@ -108,7 +109,8 @@ impl EngineKeeper {
     /// The number and logout signal of the current login. If there is none, or its stream has ended, this begins a new
     /// one.
     ///
-    /// It does not wait for the new `login` stream to open, so the first command is not delayed.
+    /// The caller chooses the number, so the first command can name the login without waiting for the `login` stream to
+    /// open. That saves a round trip.
     fn current_login(&self) -> Result<(u64, Arc<SetOnce<String>>)> {
         let new_number = numbered::new_number()?;
         let mut login = unpoisoned(&self.login);

@@ -106,7 +106,8 @@ impl RemoteEngine {
         key: &KeyPair,
         fleetbox: &Path,
     ) -> Result<String> {
-        // Both come from the host, and must not add lines to the files.
+        // The user name and the host key come from the remote host, which must not be able to add lines to the SSH
+        // config or to `known_hosts`. A valid `Name` contains no white space.
         Name::new(&record.user)?;
         if record.host_key.trim_end().contains('\n') {
             return Err(garbled(format!("the host {} sent an invalid host key", self.link)));
@@ -116,6 +117,7 @@ impl RemoteEngine {
         // Each host has its own login key of each type.
         let key_id = self.link.to_string() + KeyKind::of(&record.host_key).name();
         let identity = paths.key(&hex(&Sha256::digest(key_id)[..8]));
+        // Each VM has its own host key, so it gets its own file, named after the login key and the VM.
         let known_hosts = identity.with_extension(record.name.as_str());
         let pinned = keys::known_hosts_line(&[record.name.as_str()], &record.host_key);
         make_private_dir(&paths.keys())?;

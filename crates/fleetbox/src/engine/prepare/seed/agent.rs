@@ -16,6 +16,7 @@ pub(super) fn shell_functions(spec: &SeedSpec<'_>) -> String {
     }
     let write_commands = PACKAGE
         .map(|file| format!("printf %s {} >$AGENT_DIR/{}\n", shell_word(file.text), file.path));
+    // The agent listens on a hidden NIC, which has the same MAC address, IP address and port in every VM.
     let python_call =
         format!("import agent; agent.run('{MAC}', '{}', {})", ADDRESS.ip(), ADDRESS.port());
     format!(

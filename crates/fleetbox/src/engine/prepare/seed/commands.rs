@@ -35,6 +35,7 @@ pub(super) fn bootcmd(spec: &SeedSpec<'_>) -> Vec<Value> {
 fn at_every_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
     let mut commands = Vec::new();
     if !spec.mounts.is_empty() {
+        // The `PYTHON` script finds an interpreter and runs its first argument. Each mount adds a serial and a path.
         let mut arguments = vec![boot::MOUNT.text];
         for mount in &spec.mounts {
             arguments.push(mount.serial.as_str());
@@ -64,16 +65,22 @@ fn at_first_boot(spec: &SeedSpec<'_>) -> Vec<Value> {
         let lines: Vec<_> = spec.ca_certificates.iter().flat_map(|text| text.lines()).collect();
         commands.push(shell(boot::CERTIFICATES, &lines));
     }
+    // The user has named this VM, so its name must resolve to its cluster address rather than to loopback. Other
+    // members can then reach a service that listens on that name.
     if spec.is_labelled {
         let hostname = spec.hostname;
         let hosts_line = format!("{} {hostname}.{} {hostname}", spec.address, address::DOMAIN);
         commands.push(shell(boot::OWN_NAME, &[&hosts_line]));
     }
+    // This guest boots a copy of a disk that an earlier release configured, so nothing else replaces the original's
+    // machine ID. Any other copy gets its own when it is restored, or from the identity unit that is installed below.
     if spec.origin == (GuestOrigin::ForkAsNewInstance { boots_from_disk: true })
         && let Some(machine_id) = spec.machine_id
     {
         commands.push(shell(boot::MACHINE_ID, &[machine_id]));
     }
+    // The wrapper lets `apt-get update` succeed if only some sources are gone, such as archived backports. A copied
+    // disk already has its packages.
     if !spec.user_data.packages.is_empty() && !spec.is_fork_as_new_instance() {
         commands.push(shell(packages::WRAP_APT, &["sh", packages::APT.text, "for-cloud-init"]));
     }

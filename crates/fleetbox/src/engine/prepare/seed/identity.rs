@@ -1,12 +1,14 @@
 //! Generates the boot script that gives a guest's disk this VM's identity: its name, machine ID, host key and
 //! addresses.
 //!
-//! A fork starts with another VM's disk, and cloud-init must not configure it again. The snapshot helper changes the
-//! identity when the fork is restored, but that is not always enough: a power cut may lose its writes, a fork may be
-//! booted instead of restored, and a NIC's permanent MAC address only changes in a reset.
+//! A *fork*, a VM created from a snapshot, starts with another VM's disk, and cloud-init must not configure it again.
+//! The *snapshot helper*, a program that was saved running in the guest, changes the identity when the fork is
+//! restored. That is not always enough: a power cut may lose its writes, a fork may be booted instead of restored, and
+//! a NIC's permanent MAC address only changes in a reset.
 //!
 //! The disk therefore carries a *stamp*, one line of JSON that describes the identity in its files. Every boot compares
-//! that stamp with the seed's, and replaces the values that differ. The guest's code is in `guest/identity/`.
+//! that stamp with the one in the *seed*, this VM's own configuration drive, and replaces the values that differ. The
+//! guest's code is in `guest/identity/`.
 
 use std::net::Ipv4Addr;
 

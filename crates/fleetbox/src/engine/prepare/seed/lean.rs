@@ -82,8 +82,12 @@ fn boot_calls(spec: &SeedSpec<'_>, machine_id: &str, has_devices: bool) -> Strin
     calls.call(&["bring_up_network"]);
 
     if spec.has_agent {
+        // The agent has been starting in the background. Waiting for it before sshd means that it is ready, or known to
+        // have failed, by the first login.
         calls.call(&["await_agent"]);
     }
+    // This starts sshd and stays running as init. Init prints the mark before a reboot, which Apple's
+    // Virtualization.framework would otherwise report like a shutdown.
     calls.call(&["serve", REBOOT_MARK]);
     calls.text
 }

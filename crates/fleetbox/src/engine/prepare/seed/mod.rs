@@ -5,7 +5,8 @@
 //! combines that config with the caller's user data, using the tables in `modules`. `identity` and `agent` generate a
 //! script that runs before cloud-init. A lean boot has no cloud-init, so `lean` writes a different kind of seed.
 //!
-//! The output of `render` is hashed into the cache keys of golden snapshots, so any change to it invalidates them.
+//! A *fork* is a VM created from a snapshot, and a *golden snapshot* is a cached first boot. The output of `render` is
+//! hashed into the cache keys of golden snapshots, so any change to it invalidates them.
 //!
 //! # The first boot runs few modules
 //! Python is slow under emulation, and cloud-init spends most of a first boot importing modules that find nothing to
@@ -164,6 +165,7 @@ pub(crate) fn warnings(spec: &SeedSpec<'_>) -> Vec<String> {
 fn own_cloud_config(spec: &SeedSpec<'_>) -> Value {
     let mut init_modules: Vec<Value> = INIT_MODULES.iter().copied().map(module_entry).collect();
     if !spec.ca_certificates.is_empty() {
+        // The shortened list lacks the module that reads the `ca_certs` key, which is set below.
         init_modules.insert(1, "ca_certs".into());
     }
 

@@ -191,9 +191,12 @@ pub(super) fn add(config: &mut Value, used_keys: &BTreeSet<String>) {
     for group in LEFT_OUT {
         let listed = ensure_list(config, group.stage);
         for &(module, keys) in group.modules {
+            // fleetbox may have listed the module for a setting of its own, as it does with `ca_certs`.
             if !is_any_used(keys, used_keys) || position(listed, module).is_some() {
                 continue;
             }
+            // The list is the order of execution. For example, `disk_setup` must create a file system before `mounts`
+            // uses it, and the time zone must be set before the caller's commands run.
             let index = group.before.and_then(|next| position(listed, next));
             let index = index.unwrap_or(listed.len());
             listed.insert(index, json!(module));

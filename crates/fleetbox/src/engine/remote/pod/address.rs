@@ -46,6 +46,7 @@ impl PodAddress {
     /// Parses an address and fills in the defaults. The error is a hint that tells the user the correct syntax.
     pub(in crate::engine) fn parse(text: &str) -> Result<Self, String> {
         let path = without_settings(text).trim_start_matches("k8s://");
+        // A context's name may contain slashes, but a namespace is a DNS label, so split at the last one.
         let (context, namespace) = path.rsplit_once('/').unwrap_or(("", path));
         if namespace.is_empty() || dns_label(namespace, 63) != namespace {
             return Err("use k8s://[context/]namespace".to_owned());
@@ -120,6 +121,7 @@ pub(super) fn written_settings(address: &str) -> BTreeMap<&str, &str> {
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, ""))).collect()
 }
 
+/// Turns any text into a DNS label, the form of Kubernetes names. Text that is already one stays unchanged.
 pub(super) fn dns_label(text: &str, length_max: usize) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let label: String = text.chars().take(length_max).map(plain).collect();

@@ -59,6 +59,7 @@ impl PodGroup {
             let Err(refusal) = self.create(&resources, slot, progress).await else {
                 break self.naming.name(slot);
             };
+            // Let other callers proceed during the pause below. If one creates the pod, the next listing finds it.
             drop(turn);
 
             let next = resources.adapt(refusal.message(), progress);
@@ -101,6 +102,8 @@ impl PodGroup {
         }
         // A template may fix the size, in which case the pod that was just created is too small as well.
         let cannot_grow = too_small.iter().any(|pod| tried.iter().any(|name| name == pod.name()));
+        // Pods that are too small do not count towards the limit. Otherwise a small test that ran first could keep a
+        // larger one from ever getting a pod.
         if fitting.len() >= usize::from(self.address.pods) || cannot_grow {
             return PodChoice::LimitReached;
         }
@@ -148,6 +151,7 @@ impl PodGroup {
     }
 
     async fn wait_until_running(&self, name: &str, progress: &ProgressSink) -> Result<PodView> {
+        // Reasons that more waiting is unlikely to fix: the image or the container's configuration is wrong.
         const HOPELESS: [&str; 4] =
             ["ErrImageNeverPull", "InvalidImageName", "ImagePullBackOff", "ConfigError"];
         let began = Instant::now();
@@ -165,6 +169,8 @@ impl PodGroup {
             if HOPELESS.iter().any(|word| reasons.contains(word))
                 || began.elapsed() >= self.address.pending
             {
+                // Otherwise the stuck pod would keep its quota, and the next caller would find it and wait for it
+                // again.
                 self.kubectl.delete(name).await?;
                 return Err(self.start_error(&pod, format!("the pod failed to start: {reasons}")));
             }

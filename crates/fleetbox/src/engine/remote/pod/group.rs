@@ -92,6 +92,8 @@ impl PodGroup {
             let group = self.clone();
             let progress = progress.clone();
             self.kubectl.activity.restart_clock();
+            // kubectl runs on the thread that drives all remote connections, since the calling thread may have no
+            // runtime.
             on_link(async move { group.list_running(demand, &progress).await })
                 .await
                 .map_err(|e| self.with_host_context(e))?
@@ -128,6 +130,7 @@ impl PodGroup {
                 }
             }
         }
+        // An empty list is not cached, so a pod that another process is just creating is seen as soon as it runs.
         if !pods.is_empty() {
             *unpoisoned(&self.listing) =
                 Some(PodListing { pods: pods.clone(), taken: Instant::now() });
@@ -155,6 +158,7 @@ impl PodGroup {
         let group = self.clone();
         let progress = progress.clone();
         let pod = on_link(async move { group.provide(&wanted, demand, &progress).await }).await;
+        // Even a failed attempt may have created or deleted pods.
         self.forget_listing();
         Ok(pod.map_err(|e| self.with_host_context(e))?.map(|pod| self.reach(&pod)))
     }

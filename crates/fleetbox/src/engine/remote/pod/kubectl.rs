@@ -59,7 +59,8 @@ impl Kubectl {
             .map(drop)
     }
 
-    /// `template` is a file with a strategic merge patch.
+    /// Creates a pod. `template` is the user's file with a strategic merge patch. Most of a pod's spec cannot change
+    /// after its creation, so kubectl first applies the patch to the manifest, without the server (`--local`).
     pub(super) async fn create(&self, manifest: &Value, template: Option<&str>) -> Result<()> {
         let mut manifest = codec::to_json(manifest)?;
         if let Some(template) = template {

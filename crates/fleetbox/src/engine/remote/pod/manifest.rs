@@ -24,13 +24,16 @@ pub(super) fn manifest(
         None => json!({ "name": "state", "emptyDir": {} }),
     };
     let mut spec = json!({
+        // The engine exits when it is idle, and that must end the pod. The deadline also ends one that never gets idle.
         "restartPolicy": "Never",
         "activeDeadlineSeconds": address.deadline.as_secs(),
         "terminationGracePeriodSeconds": 1,
+        // The engine never talks to Kubernetes, so it needs neither credentials nor the addresses of services.
         "automountServiceAccountToken": false,
         "enableServiceLinks": false,
         "securityContext": {
             "runAsNonRoot": true,
+            // By default, Kubernetes would change the group and mode of every file on the volume at each start.
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": { "type": "RuntimeDefault" },
         },

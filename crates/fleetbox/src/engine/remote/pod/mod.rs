@@ -44,6 +44,7 @@ impl PodRoute {
     /// Fails with the reason if the pod is known to have ended.
     pub(super) async fn check_alive(&self) -> Result<()> {
         let pod = self.group.kubectl.get(&self.name).await;
+        // If Kubernetes cannot be asked, the network may be down while the pod is fine, so the caller keeps trying.
         let Some(end) = pod.ok().and_then(|pod| pod.end()) else { return Ok(()) };
         self.group.forget_listing();
         Err(Error::new(ErrorKind::HostUnreachable, end).hint("the next start creates a new pod"))
@@ -62,7 +63,8 @@ impl PodRoute {
             )));
         }
         if self.group.address.volume.is_some() {
-            // The VMs on the volume outlive the pod. Listing the pods starts a replacement if this one has ended.
+            // With a persistent volume, the VMs' disks outlive the pod. Listing the pods starts a replacement if this
+            // one has ended.
             self.group.running(PodDemand::default(), progress).await?;
         }
         self.check_alive().await

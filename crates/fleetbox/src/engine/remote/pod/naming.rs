@@ -22,6 +22,7 @@ const BUILD_LABEL: &str = "fleetbox/build";
 
 pub(super) struct PodNaming {
     user: String,
+    /// Only shown as a label. Unlike the `job` in `new`, it does not decide which callers share pods.
     run: String,
     pub group: String,
     own_prefix: String,
@@ -36,6 +37,8 @@ impl PodNaming {
         let group = digest(&json!([user, env::host_name(), job, address.volume]).to_string());
         // Creating the pod reports a template that cannot be read.
         let template = address.template.as_ref().and_then(|path| std::fs::read(path).ok());
+        // These settings are built into a pod, so changing one needs a new pod. `pods` and `pending` only steer the
+        // caller. `tests` only affects the size, and a pod's real size is checked before it is used.
         let PodAddress { image, arch, kvm, memory_mib, storage_mib, idle, deadline, .. } = address;
         let settings = digest(
             &json!([group, image, arch, kvm, memory_mib, storage_mib, idle, deadline, template])

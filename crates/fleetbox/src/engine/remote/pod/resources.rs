@@ -103,6 +103,8 @@ impl<'a> PodResources<'a> {
     /// Gives up one default that the refusal objects to. A setting in the address is never changed, except that the pod
     /// may hold fewer tests at once.
     pub(super) fn adapt(&mut self, refusal: &str, progress: &ProgressSink) -> AfterRefusal {
+        // The caller submits the pod again after each change, until its deadline. Each default is given up only once,
+        // so if the same objection comes back, it falls through to `GiveUp`.
         let mentions = |texts: &[&str]| texts.iter().any(|text| refusal.contains(text));
         let cpu_ratio = word_after(refusal, "cpu max limit to request ratio per Container is ")
             .and_then(thousandths);
@@ -125,10 +127,12 @@ impl<'a> PodResources<'a> {
                 "the pod gets the namespace's default disk space; set `storage=` in the address to request more",
             );
         } else if mentions(&["exceeded quota"]) && fits_empty_quota(refusal) {
+            // The quota is only full for now. Shrinking would slow the tests down for the pod's whole life.
             return AfterRefusal::WaitForQuota;
         } else if self.tests > 1
             && mentions(&["exceeded quota", "maximum memory usage", "maximum cpu usage"])
         {
+            // The pod is too large for the namespace even when it is alone there, so size it for one start at a time.
             self.tests = 1;
         } else {
             return AfterRefusal::GiveUp;

@@ -66,6 +66,8 @@ impl PodView {
         let status = &self.0["status"];
         let state = self.engine_state();
         let conditions = status["conditions"].as_array().into_iter().flatten();
+        // These two explain a pod that fits no node, and one that was evicted or preempted. The container's state
+        // covers the rest.
         let conditions = conditions.filter(|condition| {
             condition["type"] == "PodScheduled" || condition["type"] == "DisruptionTarget"
         });
@@ -75,6 +77,7 @@ impl PodView {
             .flat_map(|place| [&place["reason"], &place["message"]])
             .filter_map(Value::as_str)
             .collect();
+        // The text may include the container's log, so make its control characters safe for a terminal.
         harmless(texts.join(": ").as_bytes())
     }
 }

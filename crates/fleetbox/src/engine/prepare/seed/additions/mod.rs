@@ -49,6 +49,7 @@ impl SeedAdditions {
         add_settings(&mut own_config, &spec.user_data);
         let mut additions = Self { own_config, parts: spec.user_data.read_stored() };
         additions.add_default_user(spec);
+        // Our settings win the merge, so the only way to let the caller decide is to leave ours out.
         if additions.may_set(PREFERS_FQDN)
             && let Some(config) = additions.own_config.as_object_mut()
         {
@@ -121,6 +122,7 @@ impl SeedAdditions {
     }
 
     /// Adds the modules that the caller's keys need to the seed's shortened module lists.
+    /// To speed up the first boot, those lists otherwise contain only the cloud-init modules that fleetbox needs.
     fn add_modules(&mut self) {
         let mut keys = used_keys(&self.parts);
         keys.extend(top_level_keys(&self.own_config));
@@ -148,6 +150,7 @@ impl SeedAdditions {
     ///
     /// In the merged config, our list entries come before the caller's, so [`WATCH`] covers all of the caller's.
     fn watch_commands(&mut self) {
+        // Vendor data is not considered: cloud-init does not join its lists with ours, so our entry would replace them.
         let has_runcmd = self.parts.user.iter().any(|part| part_may_set(part, "runcmd"));
         let has_bootcmd = self.parts.user.iter().any(|part| part_may_set(part, "bootcmd"));
         if has_runcmd {
