@@ -64,6 +64,7 @@ pub(super) fn sweep(paths: &Paths) -> Result<Vec<PathBuf>> {
 
     let mut removed = Vec::new();
     for (rank, claim) in ended.into_iter().enumerate() {
+        // The claim's file stays too, so that a later sweep removes this snapshot once newer findings displace it.
         if rank < FINDINGS_KEPT && claim.snapshot.finding().exists() {
             continue;
         }
@@ -81,7 +82,8 @@ pub(super) fn sweep(paths: &Paths) -> Result<Vec<PathBuf>> {
 }
 
 impl FileRecording {
-    /// Creates the file at `path`, and asks the holder to record the disk's writes into it.
+    /// Creates the file at `path`, and asks the holder (the process that runs the VM) to record the disk's writes into
+    /// it.
     pub(super) async fn begin(
         client: Client,
         (vm, disk): (&Name, &str),
@@ -95,8 +97,8 @@ impl FileRecording {
         Ok(Self { hold, file })
     }
 
-    /// Waits until the workload signals its end with a last mark, completes the file, and returns the number of
-    /// entries.
+    /// Waits until the workload under test writes its end marker to the recording, completes the file, and returns the
+    /// number of entries.
     pub(crate) async fn ended(self) -> Result<u64> {
         let entries = self.hold.ended().await?;
         write_log::finish(&self.file, entries)?;

@@ -7,7 +7,8 @@ use crate::model::record::VmRecord;
 use crate::ssh::keys::KeyKind;
 use crate::ssh::shell_word;
 
-/// Formats the VM's entry. OpenSSH connects through `fleetbox proxy`, and accepts only the pinned host key.
+/// Formats the VM's entry. OpenSSH connects through `fleetbox proxy`, and accepts only the host key that fleetbox
+/// generated for the VM. The entry asks for that key's algorithm, because the guest may have other keys too.
 ///
 /// The client may run with any environment, so the proxy command sets `variable` to `value` itself. That is
 /// `FLEETBOX_HOME` for a local engine, and `FLEETBOX_HOST` for a remote one.

@@ -2,7 +2,8 @@
 //! preparation that runs once, and is cached as a snapshot.
 //!
 //! - A setup's *family* is one setup function with one set of VM options (see `api/setup_cache.rs`). Each family has
-//!   two notes and a lock, which are stored on the same host as its snapshots.
+//!   two *notes*, the list of the setup's inputs and its last failure, and a lock (`Turn`) that lets one test at a time
+//!   run the setup. They are stored on the same host as its snapshots.
 //! - A *memo* is what a caller remembers about its own input files. It is stored in the caller's state directory.
 //! - A test at a *breakpoint* holds a shared lock on a file in each VM's directory, and continues when one is removed.
 
@@ -41,6 +42,8 @@ pub(super) fn setup_file(paths: &Paths, family: &str, file: SetupFile) -> PathBu
 impl Engine {
     /// Why this caller cannot use the feature on this host, or `None` if it can.
     pub(crate) async fn why_unmet(&self, requirement: Requirement) -> Result<Option<String>> {
+        // A host command joins the cluster's network namespace, so it needs local VMs. `link` is only set for a remote
+        // host, whose engine would answer for itself and not for this caller.
         if requirement == Requirement::HostCommand && self.link().is_some() {
             return Ok(Some("the VMs run on another host".to_owned()));
         }

@@ -49,6 +49,7 @@ pub(super) fn all(paths: &Paths) -> Result<Vec<UnusableEntry>> {
     for (dir, kind) in snapshot_dirs {
         for name in optional::subdirectories(&dir)? {
             let saved = SnapshotPaths::at(dir.join(&name));
+            // A golden snapshot, the cached first boot of a VM, also fails here if its image or VMM has changed.
             if let Err(error) = snapshot::read(&saved, kind == UnusableKind::Golden) {
                 let last_used = snapshot::last_used(&saved);
                 let entry = UnusableEntry::new(kind, name, saved.dir(), error);
@@ -58,7 +59,8 @@ pub(super) fn all(paths: &Paths) -> Result<Vec<UnusableEntry>> {
     }
 
     for image in images::all_unusable(paths) {
-        // The reference may be a URL that contains a password.
+        // The reference may be a URL that contains a password. `name` is only for display, and `alias` is what selects
+        // this image for removal.
         let name = without_credentials(&image.reference).into_owned();
         let entry = UnusableEntry::new(UnusableKind::Image, name, &image.record, image.error);
         found.push(UnusableEntry { alias: image.alias, disk_bytes: image.disk_bytes, ..entry });

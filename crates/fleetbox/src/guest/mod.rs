@@ -89,6 +89,7 @@ pub(crate) mod boot {
     pub(crate) const MOUNT: Script = Script { path: "boot/mount.py", text: mount_text!() };
 }
 
+/// Scripts that the CLI crate runs.
 pub(crate) mod cli {
     use super::Script;
 
@@ -137,6 +138,7 @@ pub(crate) mod cluster {
     };
 }
 
+/// Scripts around a user's command. They detect a stale login, report signals, and end the command's processes.
 pub(crate) mod commands {
     use super::Script;
 
@@ -167,6 +169,7 @@ pub(crate) mod copy {
     pub(crate) const SEND: Script = script!("copy/send.sh");
 }
 
+/// The guest's side of a crash test, which checks the disk contents that a power cut could leave.
 pub(crate) mod crash {
     use super::{PythonProgram, Script};
 
@@ -201,6 +204,7 @@ pub(crate) mod crash {
     };
 }
 
+/// Programs that set the clock, fill the disk, or corrupt a stored file.
 pub(crate) mod faults {
     use super::{PythonProgram, Script};
 
@@ -228,6 +232,7 @@ pub(crate) mod handover {
     pub(super) const MODULE: Script = script!("handover/__init__.py");
 }
 
+/// Scripts that read the guest's logs and kernel state, to find problems such as a crashed process.
 pub(crate) mod health {
     use super::Script;
 
@@ -268,6 +273,7 @@ pub(crate) mod packages {
     pub(crate) const WRAP_APT: Script = script!("packages/wrap_apt.sh");
 }
 
+/// The checks that run before a VM's start returns.
 pub(crate) mod ready {
     use super::Script;
 
@@ -277,6 +283,8 @@ pub(crate) mod ready {
     pub(crate) const USER_DATA: Script = script!("ready/user_data.sh");
 }
 
+/// Scripts that run between the build steps of an image. They remove and restore the VM's identity, and detect a new
+/// kernel.
 pub(crate) mod recipe {
     use super::Script;
 
@@ -285,6 +293,7 @@ pub(crate) mod recipe {
     pub(crate) const REMEMBER: Script = script!("recipe/remember.sh");
 }
 
+/// Makes host files appear in the guest, by relaying FUSE requests to the CLI.
 pub(crate) mod share {
     use super::{PythonProgram, Script};
 

@@ -6,6 +6,7 @@
 //!   own loopback, and announces the traffic there on a `lend` stream.
 //!
 //! The engine is not trusted: it never names an address, so the caller only connects to the ports that it has lent.
+//! Streams run over the *link*, the caller's connection to that host.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -108,7 +109,8 @@ async fn wait_for_restart(client: &Client, vm: &Name) -> bool {
     false
 }
 
-/// Starts a forward, or reuses a matching one, and returns its address. This must run on the link thread.
+/// Starts a forward, or reuses a matching one, and returns its address. This must run on the *link thread*, which
+/// drives all connections to remote hosts, so that the listener does not depend on the calling thread's runtime.
 async fn forward(
     link: Arc<HostLink>,
     vm: VmId,
@@ -169,6 +171,7 @@ async fn run_forward(
                 Err(_) => tokio::time::sleep(timeouts::ACCEPT_PAUSE).await,
             },
             event = hold.next() => {
+                // An error means that the holder or the connection to the host is gone.
                 let Ok(stopped) = event else { return };
                 // Keep listening across a revert, so that clients can go on using the same address.
                 if stopped.vm == vm.name && !wait_for_restart(&client, &vm.name).await {
@@ -252,6 +255,7 @@ async fn run_lent_port(
     writer: &mut StreamWriter,
 ) -> Result<()> {
     let ipv4_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    // As with a local VM, TCP tries IPv4 and then IPv6, because a server may listen on only one. UDP only uses IPv4.
     let tcp_addresses = [ipv4_address, SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
     let mut connections = TaskSet::new();
     // The most recently used flow comes first.

@@ -1,5 +1,5 @@
-//! Copies data in both directions between a local socket and a stream. The caller and the engine each run one such
-//! *pump*, so that their two sockets behave like one connection.
+//! Copies data in both directions between a local socket and one HTTP/2 stream to or from a remote host. The caller and
+//! the remote engine each run one such *pump*, so that their two sockets behave like one connection.
 
 use std::time::Duration;
 
@@ -52,6 +52,7 @@ pub(super) async fn tcp(
                 // The far socket has failed, or the stream has. This error also cancels the other direction.
                 Ok(Some(StreamPart::Message(_))) | Err(_) => return Err(()),
             };
+            // This only ends one direction. The peer may have sent data that the other one has yet to read.
             if to_socket.write_all(&data).await.is_err() {
                 break;
             }

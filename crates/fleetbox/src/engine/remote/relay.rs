@@ -8,7 +8,8 @@
 //! hosts. So each descriptor is replaced, and the stream carries its data:
 //!
 //! - A request may come with a file for the holder to fill. The holder gets a pipe instead.
-//! - A reply may come with a socket to a guest. The caller gets one end of a loopback connection instead.
+//! - A reply may come with a socket to a guest. The caller gets one end of a loopback connection instead. It is a real
+//!   socket, so the same client code works for local and remote VMs.
 
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,7 +45,8 @@ struct RelayOpening {
     has_file: bool,
 }
 
-/// A client for the holder of a remote cluster. Each of its connections is relayed by a task on the link thread.
+/// A client for the holder of a remote cluster. Each of its connections is relayed by a task on the thread that drives
+/// all *links*, the connections to remote hosts.
 pub(in crate::engine) fn client(link: &Arc<HostLink>, cluster: &Name) -> Client {
     let description = format!("{cluster} on {link}");
     let link = link.clone();
@@ -97,6 +99,7 @@ async fn act_as_holder(link: &Arc<HostLink>, cluster: Name, frames: &mut Frames)
             (Some(StreamPart::Data(data)), Some(file)) if file_bytes < space::DATA_BYTES_MAX => {
                 file_bytes += data.len() as u64;
                 file.write_all(&data).await?;
+                // Tokio writes in the background, and the client may read the file as soon as it has the reply.
                 file.flush().await?;
                 continue;
             }
@@ -228,6 +231,7 @@ async fn serve_reply_socket(
         pump::tcp(TcpStream::from_std(socket.into())?, reader, writer).await;
     } else {
         writer.message(&ServerMessage::Line(reply, Some(SocketKind::Udp))).await?;
+        // `|| false`: this side never declares the guest's port closed. The pump ends when the caller ends the stream.
         pump::udp(UdpSocket::from_std(socket.into())?, reader, writer, || false).await;
     }
     Ok(())

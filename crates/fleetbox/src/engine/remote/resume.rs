@@ -38,15 +38,18 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::mutex::unpoisoned;
 
 const RECORD_BYTES_MAX: usize = 128 << 10;
-/// With this many unacknowledged records, the sender waits.
+/// With this many unacknowledged records, the sender waits. This bounds the memory that they take during an outage.
 const UNACKNOWLEDGED_MAX: usize = 256;
+/// Every record carries an acknowledgement, but a side that only receives sends none. So it sends a heartbeat after
+/// this many records, long before the sender would have to wait.
 const ACKNOWLEDGE_EVERY: u64 = 16;
 /// How long the input is still read after a write has failed.
 const LATE_FAREWELL: Duration = Duration::from_secs(1);
 const HEARTBEAT: u32 = 0;
 const FAREWELL: u32 = u32::MAX;
 
-/// What a caller says after the greeting.
+/// What a caller sends after the first line, in which both sides compare versions. A *session* is one such stream,
+/// across all of its transports.
 #[derive(Clone, Copy)]
 pub(super) struct SessionHello {
     pub id: u64,
@@ -151,6 +154,8 @@ impl Resumable {
             sent
         };
         tokio::select! {
+            // `receive` comes first, so that a farewell wins over a failed write. Otherwise an orderly end would look
+            // like a loss.
             biased;
             ended = ledger.receive(input, to_upper, undelivered, hello.grace) => ended,
             ended = send => ended,
@@ -176,7 +181,8 @@ impl RecordLedger {
             let mut room = (&mut buffer).limit(RECORD_BYTES_MAX);
             let has_ended = tokio::select! {
                 read = upper.read_buf(&mut room), if has_room => !matches!(read, Ok(1..)),
-                // The buffer stays empty, which makes a heartbeat.
+                // The buffer stays empty, which makes a heartbeat. Several fit into one grace time, so that a late one
+                // does not make an idle transport look dead.
                 _ = tokio::time::timeout(grace / 4, self.wake_sender.notified()) => false,
             };
             if has_ended {
@@ -184,7 +190,8 @@ impl RecordLedger {
                 return Ok(());
             }
             let data = buffer.split().freeze();
-            // This comes before the write, which may be cancelled.
+            // The record is stored before the write, which may be cancelled. The data has already been taken from the
+            // multiplexer, so this is the only copy to send again.
             if !data.is_empty() {
                 unpoisoned(&self.sent).unacknowledged.push_back(data.clone());
             }
@@ -200,7 +207,8 @@ impl RecordLedger {
         grace: Duration,
     ) -> Result<(), TransportLoss> {
         loop {
-            // If the multiplexer is gone, `send` says farewell.
+            // Delivery comes first, because a lost transport may have left part of a record undelivered. An error is
+            // ignored: if the multiplexer is gone, `send` says farewell.
             drop(upper.write_all_buf(undelivered).await);
             let length = match self.read_header(&mut input, grace).await? {
                 FAREWELL => return Ok(()),
@@ -250,6 +258,7 @@ impl RecordLedger {
             return Ok(length);
         }
         let mut sent = unpoisoned(&self.sent);
+        // The peer cannot take an acknowledgement back, or acknowledge a record that was never sent.
         let newly = acknowledged.checked_sub(sent.acknowledged).ok_or(TransportLoss::Corrupt)?;
         if newly > sent.unacknowledged.len() as u64 || length as usize > RECORD_BYTES_MAX {
             return Err(TransportLoss::Corrupt);

@@ -28,8 +28,9 @@ impl HostRoute {
         }
     }
 
-    /// The first line to send. The current greeting only works with the same build. Every build also answers the
-    /// released one, which is enough to list and remove the VMs in another build's pod.
+    /// The first line to send, which names the protocol and the *build*, a digest of fleetbox's source. An engine only
+    /// accepts the current greeting of its own build. Every build also answers the fixed greeting of an earlier
+    /// release, which is enough to list and remove the VMs in another build's pod.
     pub(super) fn greeting(&self) -> &'static str {
         match self {
             Self::Pod(pod) if pod.is_other_build => greeting::RELEASED,

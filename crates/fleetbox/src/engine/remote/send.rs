@@ -1,8 +1,9 @@
 //! Uploads the local files that a request names to a remote engine, which stores each as a *blob* named after its
 //! digest.
 //!
-//! The host is not trusted, and must not be able to choose which files it receives. So only paths from a `FromCaller`
-//! may be passed in: a path in a record or a spec may have come from the host.
+//! The host is not trusted, and must not be able to choose which files it receives. A path in a VM's record or in
+//! `request.spec` may have come from the host. So every path that reaches `upload` must be one that the user passed to
+//! the public API, such as those in `request.named`. Other modules mark such values with the type `FromCaller`.
 
 use std::fs::File;
 use std::path::Path;
@@ -33,7 +34,8 @@ use crate::store::{lock, optional};
 const CACHED_DIGEST_BYTES_MIN: u64 = 16 << 20;
 
 impl RemoteEngine {
-    /// Uploads the files of a start, and returns the request that tells the engine where they are.
+    /// Uploads the files that a VM needs in order to start, and returns the request that tells the engine where they
+    /// are.
     pub(in crate::engine) async fn send_files(
         &self,
         mut request: StartRequest,
@@ -46,8 +48,14 @@ impl RemoteEngine {
         Ok(StartRequest { sent: Some(sent), claim, ..request })
     }
 
-    /// Lends the caller's ports to the host, and uploads its fixtures, kernel, disks and image. The spec's image names
-    /// are replaced by their names on the host.
+    /// Forwards the local ports that guests may reach, and uploads the fixtures (directories that are copied into the
+    /// guest), kernel, disks and image. The spec's image names are replaced by their names on the host.
+    ///
+    /// The request describes the VM in three ways:
+    ///
+    /// - `spec` is the complete configuration, which the engine uses. It may contain values from the host.
+    /// - `named` contains only the options that the caller supplied. All ports and paths are taken from there.
+    /// - `given` lists the names of the options that were set explicitly. It is empty for a plain restart.
     async fn send_all(&self, request: &mut StartRequest) -> Result<SentFiles> {
         let link = &self.link;
         let spec = &mut request.spec;
@@ -63,19 +71,19 @@ impl RemoteEngine {
             return Err(only_local("route to a VM", link));
         }
 
-        // `request.named` is the part of the spec that the caller itself supplied, so ports and paths are taken from
-        // there.
         for port in &request.named.host_ports {
             ports::lend(link, *port).await?;
         }
         sent.ports = unpoisoned(&link.ports).lent.clone().into_iter().collect();
-        // A fork gets its files from its snapshot.
+        // A VM that is restored from a snapshot gets its files from there.
         if matches!(request.origin, Origin::Snapshot(..)) {
             return Ok(sent);
         }
 
-        // Every boot reloads the fixtures and the kernel. A request that only boots the VM again names no files, and
-        // the VM's record cannot be trusted, so the link remembers what this process named before.
+        // Every boot reloads the fixtures and the kernel, but a plain restart names no files, and the VM's record
+        // cannot be trusted. So `caller_specs` remembers each VM's latest `request.named` that had files, and the local
+        // `named` is that entry. A new process remembers nothing, and uploads nothing: the VM then keeps its current
+        // copies, and the engine tells the user so.
         let has_files =
             |spec: &VmSpec| !spec.fixtures.is_empty() || spec.kernel.files().next().is_some();
         let named = {
@@ -92,6 +100,7 @@ impl RemoteEngine {
         if let Some(named) = named {
             let (packed, staged) = pack(named.clone()).await?;
             if let Some(warning) = &staged.warning {
+                // Listener 0 receives the progress of the first or only VM.
                 self.listeners.of(0).note(warning.clone());
             }
 
@@ -103,8 +112,9 @@ impl RemoteEngine {
                 drives.push(id.digest);
             }
 
-            // `early` is the modules for the initramfs, `code` identifies the builds for the health check, and `added`
-            // is the modules that the caller adds to the kernel's own.
+            // `staged` is the caller's kernel, located and unpacked. `early` lists the modules for the initramfs, and
+            // `added` the modules that the caller adds to the kernel's own. `code` identifies the builds of the kernel
+            // and its modules, so that the health check can verify that the guest runs those.
             if staged.early.is_some() {
                 let path = packed.path().join("early.json");
                 write_json(&path, &staged.early)?;
@@ -126,6 +136,8 @@ impl RemoteEngine {
             sent.drives.push((named.fixtures.clone(), drives));
         }
 
+        // Unlike fixtures, the image and the disks' sources are only read when the VM is created, so they need not be
+        // remembered. The disks are taken from `named` so that no path from the host is opened.
         spec.disks.clone_from(&request.named.disks);
         for disk in &mut spec.disks {
             self.upload_disk(disk, spec.arch, &mut sent).await?;
@@ -201,11 +213,12 @@ pub(super) async fn open_and_identify(path: &Path) -> Result<(File, BlobId)> {
     }
     let paths = caller::own_paths()?;
     let key = Sha256::digest(format!("{} {stamp}", path.display()));
+    // `note` is the cache file. `stamp` changes when the file does, so an outdated digest is never found.
     let note = paths.blobs().join(hex(&key)).with_extension("json");
     if let Some(id) = optional::read_json(&note) {
         return Ok((file, id));
     }
-    // Callers that start together would each hash the file.
+    // Callers that start together take turns, so that only the first hashes the file and the others find its result.
     let _turn =
         lock::lock(&caller::shared_file("hashing", &path.to_string_lossy())?, || ()).await?;
     if let Some(id) = optional::read_json(&note) {

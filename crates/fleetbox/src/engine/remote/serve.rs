@@ -15,7 +15,8 @@ use crate::engine::calls::EngineCall;
 use crate::engine::local::LocalEngine;
 use crate::store::paths::Paths;
 
-/// How many progress events are queued for a caller that is not reading. Further ones are dropped.
+/// How many progress events are queued for a caller that is not reading. Further ones are dropped, because a progress
+/// callback cannot wait, and the queue must not grow without limit.
 const EVENTS_MAX: usize = 16 << 10;
 
 /// Serves one caller. `allows` filters the engine operations, which only the fuzzer needs.
@@ -107,7 +108,7 @@ async fn call(
     }
 
     // The caller has one progress sink for each VM. Each event carries the VM's index, so that it reaches the right
-    // one.
+    // one. Only a cluster's start reports on several VMs.
     let (event_sender, mut events) = tokio::sync::mpsc::channel(EVENTS_MAX);
     let vm_count =
         if let EngineCall::start_cluster { plan } = &call { plan.requests.len() } else { 1 };

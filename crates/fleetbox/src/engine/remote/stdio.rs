@@ -111,7 +111,7 @@ async fn rejoin(
 /// Carries the session's stream over the first transport, and then over each one that replaces it.
 ///
 /// Returns when one side says farewell, which ends the session on purpose, or when the caller has not come back in time
-/// after a loss.
+/// after a loss. The *grace time*, `hello.grace`, is how long a transport may be silent before it counts as lost.
 async fn carry_session(
     mut stream: Resumable,
     first_transport: impl AsyncRead + AsyncWrite,
@@ -129,6 +129,7 @@ async fn carry_session(
                 _ => Ok(()),
             };
             let ended = ended.map_err(Error::from);
+            // A transport that closed or went silent can be replaced, but a corrupt stream cannot be resumed.
             if ended.as_ref().is_err_and(|e| e.kind() == ErrorKind::HostUnreachable) {
                 // The caller may need one grace time to notice the loss, and then tries to reconnect for another.
                 tokio::time::sleep(2 * hello.grace).await;
@@ -169,8 +170,8 @@ pub async fn until_idle(idle: Duration) -> Result<()> {
     make_private_dir(&paths.keepers())?;
     let poll_interval = (idle / 4).min(Duration::from_secs(5));
 
-    // Each caller's session has a socket in the `keepers` directory. A caller that came and went between two polls
-    // still shows in the directory's modification time.
+    // Each caller's session has a socket in the `keepers` directory, next to those of the processes that keep SSH
+    // connections open. A caller that came and went between two polls still shows in the directory's modification time.
     while last_busy.elapsed() < idle || !optional::is_older(&paths.keepers(), idle) {
         tokio::time::sleep(poll_interval).await;
         // The leftovers of killed processes would otherwise count as callers or VMs.

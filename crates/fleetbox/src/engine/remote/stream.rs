@@ -115,7 +115,8 @@ impl StreamReader {
                     self.budget_permit = None;
                     return Ok(Some((kind, part.slice(HEAD_BYTES..))));
                 }
-                // The part is incomplete. Reserve memory for all of it before reading more.
+                // The part is incomplete. Reserve memory for all of it before reading more. Only the server needs a
+                // budget, because only the caller can open streams, and so decides how many there are.
                 if self.is_server && self.budget_permit.is_none() {
                     self.budget_permit = RECEIVE_BUDGET.acquire_many(length as u32).await.ok();
                 }

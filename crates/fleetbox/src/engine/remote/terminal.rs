@@ -38,12 +38,14 @@ pub(super) async fn attend<T, F: Future<Output = Result<T>>>(
                 () = until_stopped(pid) => activity.note_prompt(),
             }
         }
+        // Waiting for the user must not make a host pool give up on this host as silent.
         let _busy = activity.busy();
         let _turn = TURN.lock().await;
         let _settings = SavedTerminal::save()?;
         let (child, pipes) = TransportChild::start(in_foreground(command))?;
         log_in(child, pipes).await
     };
+    // If the process exits during a prompt, this cancels the login first, so that the terminal's settings are restored.
     caller::ExitWatch::new().run(Box::pin(attempts)).await
 }
 

@@ -42,6 +42,8 @@ pub(super) struct TransportChild {
 
 impl TransportChild {
     pub(super) fn start(mut command: Command) -> Result<(Self, TransportPipes)> {
+        // The child may be the engine itself. Its VMs are local to it, so it must not inherit the remote host's
+        // address.
         command.env_remove(env::HOST);
         let spawned =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -72,8 +74,8 @@ impl TransportChild {
     }
 
     fn kill(&mut self) {
-        // With an `exec:` address, the engine itself may be in this process group. Once it is established, it has to
-        // survive so that the caller can resume.
+        // With an `exec:` address, which names a shell command to run, the engine itself may be in this process group.
+        // Once it is established, it has to survive, so that the caller can resume its session over a new transport.
         if !self.is_established
             && let Some(pid) = self.pid()
         {

@@ -27,6 +27,7 @@ pub(super) fn seconds_slept_since_last_call(state_file: &Path) -> Option<i64> {
     };
 
     let slept_s = total_s.saturating_sub(previous_total_s);
+    // A short sleep is within the error of setting a clock. It is not stored, so several short ones still add up.
     if slept_s.saturating_abs() < sleep::SUSPEND_MIN_S {
         return None;
     }

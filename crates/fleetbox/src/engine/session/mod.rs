@@ -52,7 +52,8 @@ pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Resu
 /// Like [`session`], with two options.
 ///
 /// `accel` is the VM's accelerator, which only the start that booted it knows. `watch` is for a caller that does not
-/// keep the VM running: it cuts the session's connections when the VM or its holder ends.
+/// keep the VM running: it cuts the session's connections when the VM or its holder ends. Each dial starts the watch
+/// first if necessary, so an unused session costs nothing and no connection goes unwatched.
 pub(super) fn session_with(
     paths: &Paths,
     record: &VmRecord,

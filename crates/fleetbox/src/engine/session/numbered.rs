@@ -12,7 +12,8 @@ use crate::ssh::{Session, WeakSession};
 
 static SESSIONS: Mutex<BTreeMap<u64, WeakSession>> = Mutex::new(BTreeMap::new());
 
-/// Chooses a random number for a new session. Either the caller or the engine may be the one to choose.
+/// Chooses a number for a new session. It is random, so that the caller and the engine can both choose numbers without
+/// a round trip to agree on them.
 pub(in crate::engine) fn new_number() -> Result<u64> {
     Ok(getrandom::u64().map_err(std::io::Error::from)?)
 }
@@ -24,7 +25,8 @@ pub(in crate::engine) fn add(session: &Session) -> Result<u64> {
     Ok(number)
 }
 
-/// Returns the session with this number. If there is none, or it was dropped, `create` provides a new one.
+/// Returns the session with this number. If there is none, or it was dropped, `create` provides a new one. A caller's
+/// first command may arrive before its request to log in, so either may be the one that creates the session.
 pub(in crate::engine) fn get_or_add(
     number: u64,
     create: impl FnOnce() -> Result<Session>,

@@ -22,7 +22,8 @@ const BOOT_BANNER: &str = "] Linux version ";
 
 pub(super) struct ConsolePanics {
     console: PathBuf,
-    /// The console's size in bytes when the guest last proved to be alive. Panic messages before that are ignored.
+    /// The console's size in bytes when the guest last proved to be alive. Panic messages before that are ignored,
+    /// because the guest has evidently rebooted or survived them.
     size_when_alive: AtomicU64,
     /// The console's size in bytes at the last search that found nothing. It is not read again until that changes.
     size_without_panic: AtomicU64,
@@ -61,7 +62,8 @@ impl PanicSource for ConsolePanics {
     }
 }
 
-/// Extracts the first panic message in `console`, with the lines around it that contain its stack trace.
+/// Extracts the first panic message in `console`, with the lines around it that contain its stack trace. The last one
+/// would only be the kernel's repetition, after the trace.
 fn find_panic(console: &str) -> Option<KernelPanic> {
     let (before_panic, from_panic) = console.split_at(console.find(KERNEL_PANIC)?);
     // If the guest has rebooted since, the panic's output ends where the new boot begins.

@@ -4,7 +4,8 @@
 //! twice. Instead, the error is written to a marker file next to the snapshot's directory, and later starts that find
 //! the marker boot cold right away. `launch` decides which failures count.
 //!
-//! A *golden snapshot* is a VM saved after its first boot, which later starts restore instead of booting cold.
+//! A *golden snapshot* is a VM saved after its first boot. Later starts restore it, which is a *warm start*, instead of
+//! booting cold.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,7 +27,8 @@ fn marker_path(golden: &SnapshotPaths) -> PathBuf {
     golden.dir().with_extension(EXTENSION)
 }
 
-/// Writes the marker for a golden snapshot that failed with `error`.
+/// Writes the marker for a golden snapshot that failed with `error`. This is enough after a failed save, which leaves
+/// no snapshot. A failed restore needs `give_up`.
 pub(crate) fn remember(golden: &SnapshotPaths, error: &Error) {
     let text = format!("{}\n{}", error.line(), error.detail_text().unwrap_or_default());
     // The disk may be full, which must not fail the current start.

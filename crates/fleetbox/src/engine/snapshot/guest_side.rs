@@ -53,13 +53,14 @@ const LIMITS: [(&str, Duration); 7] = [
     ("REPORT_S", timeouts::HELPER_REPORT),
 ];
 
-/// Generates the token that a message must contain for the helper to accept it. The fake backend runs no guest and no
-/// helper, so its token is empty.
+/// Generates the token that a message must contain for the helper to accept it. Messages arrive as raw Ethernet frames,
+/// so nothing else identifies their sender. The fake backend runs no guest and no helper, so its token is empty.
 pub(super) fn new_token(backend: Backend) -> Result<String> {
     if backend.capabilities().guest { random::hex::<16>() } else { Ok(String::new()) }
 }
 
-/// Starts the helper, and returns once the guest is ready to be saved. `mac` is the guest's current MAC address.
+/// Starts the helper, and returns once the guest is ready to be saved. `mac` is the guest's current MAC address, by
+/// which the helper finds its network interface.
 pub(super) async fn start(
     session: &Session,
     token: &str,
@@ -70,14 +71,15 @@ pub(super) async fn start(
         return Ok(());
     }
 
-    // The settings are Python assignments. If the VMM holds back disk writes until a flush, `WRITE_THROUGH` makes the
-    // guest flush every write while the helper waits.
+    // The settings are Python assignments. If the VMM holds back disk writes until a flush, the snapshot's copy of the
+    // disk would lack them. `WRITE_THROUGH` then makes the guest flush every write while the helper waits.
     let mac = mac.to_ascii_lowercase();
     let write_through = if backend.capabilities().holds_back_writes { "True" } else { "False" };
     let vm_settings =
         format!("TOKEN = '{token}'\nMAC = '{mac}'\nWRITE_THROUGH = {write_through}\n");
     let settings = vm_settings + &common_settings();
 
+    // The command ends once the helper is ready. The helper itself stays in the background, where it is saved.
     let mut helper = Command::python_with(session, &HELPER, &settings);
     let output = helper.prefer_agent().timeout(START_TIMEOUT).output().await?;
     if output.stdout.trim_ascii() != READY_LINE.as_bytes() {

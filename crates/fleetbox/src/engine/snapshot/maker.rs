@@ -89,6 +89,8 @@ fn hardware_hash(plan: &BootPlan) -> Result<String> {
         scratch: "/scratch".into(),
         mac: PLACEHOLDER_MAC.to_owned(),
         nics,
+        // A fork may differ from the saved VM in the remaining fields too. They only affect the host's side: how the
+        // disk is stored and cached, which files the VM starts from, and how its CPUs share host threads.
         ephemeral: true,
         durable: false,
         layers: Vec::new(),
@@ -97,6 +99,7 @@ fn hardware_hash(plan: &BootPlan) -> Result<String> {
         turns: Turns::default(),
         ..plan.clone()
     };
+    // The guest has seen the root disk's size, which the command line does not show.
     let description = json!({
         "arguments": backend::command_line(&generic_plan),
         "disk_bytes": generic_plan.disk_bytes,

@@ -1,4 +1,5 @@
-//! Saves, lists and removes VM snapshots, and keeps them within the cache's size limit.
+//! Saves, lists and removes VM snapshots, and keeps them within the cache's size limit. Image *layers*, the cached
+//! build steps of derived images, count towards the same limit.
 //!
 //! A snapshot is a directory with the memory, device state and disks of one or more VMs. Users create named snapshots.
 //! fleetbox itself creates *golden* snapshots after a first boot, so that later starts can fork them. Those are only a
@@ -79,6 +80,7 @@ fn list_dir(dir: &Path, golden: bool) -> Result<Vec<Result<(SnapshotId, Snapshot
             Ok(Some(record)) => {
                 found.push(Ok((SnapshotId { name: SafeFileName(name), golden }, record)));
             }
+            // A golden snapshot is only a cache, so an unusable one is not worth an error.
             Err(e) if !golden => found.push(Err(e)),
             Ok(None) | Err(_) => {}
         }
@@ -206,14 +208,16 @@ enum CacheEntryKind {
 
 /// If `FLEETBOX_CACHE_GIB` is set, removes the least recently used snapshots and image layers until the rest fit.
 ///
-/// These are never removed: the new entry in `just_created`, entries in use, named layers, and named snapshots whose
-/// records cannot be read.
+/// Setting the limit also lets fleetbox evict the user's named snapshots. These are never removed: the new entry in
+/// `just_created`, entries in use, named layers, and named snapshots whose records cannot be read, since a newer
+/// release may have written them.
 pub(crate) fn keep_within_budget(paths: &Paths, just_created: &Path) -> Result<()> {
     let Some(budget_bytes) = env::cache_bytes()? else { return Ok(()) };
     let mut entries = budget_entries(paths)?;
 
     // Add up the sizes from the most recently used entry to the least, and evict whatever lies beyond the budget. A
-    // file that several entries share is charged to the most recent one.
+    // file that several entries share is charged to the most recent one. An evicted entry stays in the total, so all
+    // older entries go too, even if a small one would still fit.
     entries.order_by_key(|entry| Reverse(entry.last_used));
     let mut seen = HashSet::new();
     let mut total_bytes = 0;

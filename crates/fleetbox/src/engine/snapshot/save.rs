@@ -129,7 +129,8 @@ pub(crate) async fn save(
     let boot_plans = if close_sessions {
         helpers_ready.await?;
         // A fork would inherit its end of each open connection, with nobody at the other end. If we close them now, the
-        // guest ends the login once, while its memory is being copied, rather than again in every fork.
+        // guest ends the login once, while its memory is being copied, rather than again in every fork. The helpers may
+        // need these sessions, so this case waits for them before the save begins.
         for source in &sources {
             source.session.close();
         }
@@ -168,6 +169,8 @@ fn prepare_member_dir(
     let saved = snapshot.member(&record.name);
     make_private_dir(saved.dir())?;
     let member = cluster.member(&record.name);
+    // A fork also needs the caller's own kernel files, the cloud-init instance ID, and the extra disks. `added` gives
+    // the paths of these files.
     given::link(&record.spec.kernel, &member.added(), &saved.added())?;
     instance::copy(&member.added(), &saved.added())?;
     for placed in &record.placed_disks {
@@ -257,10 +260,12 @@ async fn finish_member(
     let PendingSave { saved, layers, token } = pending;
     remove_spare_files(record, &saved)?;
     store_fixtures(record, cluster.member(&record.name), saved.clone()).await?;
+    // Each save adds a layer, and cloud-hypervisor can only open a limited number, so a long chain is merged.
     let layers =
         layers::shorten(&boot_plan.state_dir, &boot_plan.image, saved.dir(), layers).await?;
 
-    // The stamp, digest and file sizes let a later restore detect damaged files.
+    // The stamp, digest and file sizes let a later restore detect damaged files. The login key lets it notice at once
+    // that the guest would refuse its SSH key.
     Ok(SavedMember {
         layers,
         token,
@@ -297,7 +302,7 @@ async fn store_fixtures(record: &VmRecord, member: MemberPaths, saved: SavedPath
     .await
 }
 
-/// Stores only the root disk of a stopped VM, as the basis for lean boots.
+/// Stores only the root disk of a stopped VM, as the basis for *lean boots*, which skip systemd and cloud-init.
 ///
 /// The result has the layout of a snapshot, but its memory and device files are empty, so it cannot be restored.
 pub(crate) async fn save_disk(

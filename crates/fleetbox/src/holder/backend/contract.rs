@@ -63,7 +63,8 @@ pub(crate) trait BackendVm: Send + Sync {
     fn detach_nic<'a>(&'a self, _mac: &'a str) -> VmFuture<'a, ()> {
         Box::pin(async { Err(unsupported("detach NICs")) })
     }
-    /// Impairs the extra disks in these slots, and heals all other extra disks.
+    /// Impairs the extra disks in these slots, and heals all other extra disks. The default succeeds, because a backend
+    /// without extra disks has nothing to impair or heal.
     fn set_extra_disk_faults<'a>(
         &'a self,
         _slots: &'a BTreeMap<u8, DiskImpairment>,
@@ -185,7 +186,8 @@ impl SaveBarrier {
         }
     }
 
-    /// Whether this handle's VM was not saved because another had failed.
+    /// Whether this handle's VM was not saved because another had failed. The holder uses this to report the original
+    /// failure, and not its consequences.
     pub(crate) fn has_given_up(&self) -> bool {
         self.has_given_up.load(Ordering::Relaxed)
     }

@@ -56,6 +56,7 @@ pub(crate) async fn killed(vm: &Name, mut ended: EndWatch) -> Option<Error> {
 }
 
 /// Whether a text from [`describe`] names a signal that another process sends, as opposed to a crash such as SIGSEGV.
+/// It has to parse the text, because that is all that an `EndWatch` carries.
 fn is_external_kill(reason: &str) -> bool {
     if reason == ASKED_TO_QUIT {
         return true;

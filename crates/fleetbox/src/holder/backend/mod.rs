@@ -60,6 +60,7 @@ pub(crate) fn command_line(plan: &BootPlan) -> Vec<String> {
         Backend::Vz => vz::command_line(plan),
         #[cfg(target_os = "linux")]
         Backend::CloudHypervisor => cloud_hypervisor::command_line(plan),
+        // The fake backend has no VMM arguments, and cloud-hypervisor has none outside Linux.
         backend => vec![format!("{backend} {} {} {}", plan.arch, plan.cpus, plan.memory_mib)],
     }
 }
@@ -78,6 +79,7 @@ pub(crate) async fn boot(
     // This only runs if a match arm awaits it. The fake backend opens its ports itself.
     let open_nics = async {
         let mut nic_fds = open_ports(plan, network, ports).await?;
+        // Every backend expects the control NIC's descriptor after all others.
         nic_fds.extend(control_end);
         Ok::<_, Error>(nic_fds)
     };
@@ -85,6 +87,7 @@ pub(crate) async fn boot(
         #[cfg(target_os = "linux")]
         Backend::CloudHypervisor => {
             let nic_fds = open_nics.await?;
+            // The port's number is unique in the cluster, so it also serves to name this VMM's API socket.
             let main_port = ports.first().copied().unwrap_or_default();
             Ok(Box::new(cloud_hypervisor::boot(plan, network, main_port, nic_fds).await?))
         }

@@ -1,4 +1,5 @@
-//! Finds the local `fleetbox` binary that can be sent to a host.
+//! Finds the local `fleetbox` binary that can be sent to a remote host, where it runs as the *engine* that manages the
+//! VMs. A *build* is identified by a digest of fleetbox's source, so it may have several binaries.
 
 use std::path::{Path, PathBuf};
 
@@ -21,6 +22,7 @@ const EM_AARCH64: u8 = 183;
 pub(super) struct HostBinary {
     pub path: PathBuf,
     pub content: Vec<u8>,
+    /// The checksum with which the host verifies the upload.
     pub sha256: String,
 }
 
@@ -78,7 +80,8 @@ pub(super) async fn for_platform(platform: &str) -> Result<HostBinary> {
             if !content.starts_with(b"\x7fELF") || content.get(ELF_MACHINE_AT) != machine.as_ref() {
                 continue;
             }
-            // The greeting is one literal in the binary, so this identifies the build without running it.
+            // The greeting, the first line that an engine sends, names its build and is one literal in the binary.
+            // Searching for it also works for a binary that cannot run on this computer.
             if memchr::memmem::find(&content, greeting::CURRENT.as_bytes()).is_some() {
                 let sha256 = hex(&Sha256::digest(&content));
                 return Ok(HostBinary { path, content, sha256 });

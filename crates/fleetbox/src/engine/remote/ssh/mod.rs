@@ -1,4 +1,8 @@
-//! Reaches an engine with the system's ssh, and installs the binary on a host that lacks it.
+//! Uses the system's ssh to start an *engine* (`fleetbox serve`) on a remote host, and installs the binary on a host
+//! that lacks it.
+//!
+//! A test runner starts many *callers*, local processes that need the host, at once. They coordinate through files in
+//! the local state directory, so that only one sends the binary.
 
 mod binary;
 
@@ -88,7 +92,7 @@ impl SshRoute {
         Ok(self.ssh(option, include_str!("serve.sh"), arguments))
     }
 
-    /// A note or lock that the local callers of this host and build share.
+    /// The path of a marker or lock file that the local callers of this host and build share.
     async fn shared_file(&self, kind: &str) -> Result<PathBuf> {
         let key = json!([self.destination, self.port, BUILD, binary::accepted_digests().await?]);
         caller::shared_file(kind, &key.to_string())
@@ -102,6 +106,8 @@ impl SshRoute {
         if reached.exists() {
             return Ok(None);
         }
+        // There are two locks. The first caller holds `lead` for its whole attempt, but `install` only while it sends
+        // the binary. The others wait briefly for `lead`, and without a time limit for `install`.
         let lead = reached.with_extension("lock");
         if let Some(lead) = lock::try_lock(&lead)? {
             return Ok(Some(lead));
@@ -114,12 +120,14 @@ impl SshRoute {
         while is_held(&lead) && !is_held(&install) && began.elapsed() < FIRST_LOGIN {
             backoff.pause().await;
         }
-        // Waiting for an installation is no sign of a silent host.
+        // `busy` keeps a host pool from giving up on this host as silent. The lock is only taken in order to wait for
+        // the installation, and is released at once.
         let _busy = activity.busy();
         lock::lock(&install, || ()).await.map(|_| None)
     }
 
-    /// Records that an engine has answered. This only serves other callers, so a failure does not matter.
+    /// Records that an engine has answered. This only serves other callers, so a failure does not matter. The file is
+    /// rewritten now and then, because `retry_dropped` reads its age.
     pub(super) async fn note_reached(&self) {
         if let Ok(reached) = self.shared_file("reached").await
             && (!reached.exists() || optional::is_older(&reached, RETRY_LIMIT / 4))

@@ -83,7 +83,8 @@ impl Cache {
         Ok(self.blocks.entry(number).or_insert_with(zeros))
     }
 
-    /// Moves all changes from memory to the spill file. If that fails, they stay in memory.
+    /// Moves all changes from memory to the spill file. If that fails, they stay in memory. The discards go first,
+    /// because the file keeps only the last change of each block, and `blocks` is the newer layer.
     fn spill_all(&mut self) -> io::Result<()> {
         for range in self.discarded.clone() {
             // The spill file only tracks whole blocks. A partly discarded block is loaded, which zeroes that part, and

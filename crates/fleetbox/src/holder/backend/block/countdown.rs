@@ -1,14 +1,16 @@
-//! Counts the requests to a served disk, for the faults that fail only the n-th write or the n-th flush.
+//! Counts the requests to a disk that fleetbox itself serves to the VMM, for the faults that fail only the n-th write
+//! or the n-th flush.
 
 use crate::model::impairment::DiskImpairment;
 
-/// The counters for both kinds of request.
+/// The state of both one-shot faults.
 #[derive(Default, Clone, Copy, PartialEq)]
 pub(super) struct SingleFaults {
     pub write: RequestCountdown,
     pub flush: RequestCountdown,
 }
 
+/// Counts requests upwards, until it reaches the one that fails.
 #[derive(Default, Clone, Copy, PartialEq)]
 pub(super) struct RequestCountdown {
     /// The number of the request that fails, counted from 1, or `None` if none does.
@@ -25,8 +27,8 @@ impl SingleFaults {
 }
 
 impl RequestCountdown {
-    /// Restarts the count, but only if `nth` has changed. A disk is given its whole impairment again whenever any of
-    /// its faults changes, and an unrelated fault must not disturb the count.
+    /// Restarts the count, but only if `nth` has changed. A disk is given its whole *impairment*, the set of its active
+    /// faults, again whenever any of them changes, and an unrelated fault must not disturb the count.
     fn set(&mut self, nth: Option<u64>) {
         if nth != self.nth {
             *self = Self { nth, seen: 0 };

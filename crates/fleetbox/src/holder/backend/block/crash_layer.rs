@@ -73,7 +73,9 @@ impl CrashLayer {
     }
 
     /// Starts a new recording with the layer's content as flushed writes, followed by the workload's marks from before
-    /// the crash.
+    /// the crash. This lets a test cut the power again while a program recovers from this state. The content counts as
+    /// flushed because the second crash must not lose what survived the first. The marks are kept because the writes
+    /// that they acknowledge must survive both crashes.
     pub(super) fn copy_state_to(&self, logger: &mut WriteLogger) -> Result<()> {
         for (&start, extent) in &self.extents {
             for offset in (start..extent.end).step_by(COPY_BYTES_MAX as usize) {

@@ -22,7 +22,8 @@ pub(super) trait BlockDevice {
         self.flush()
     }
 
-    /// Whether the server offers [`BlockDevice::discard`] to its client.
+    /// Whether the server offers [`BlockDevice::discard`] to its client. This is only asked of the device that the
+    /// server talks to. A qcow2 overlay below a cache implements `discard` for that cache, and keeps this default.
     fn supports_discard(&self) -> bool {
         false
     }

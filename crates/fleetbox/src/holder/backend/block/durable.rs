@@ -142,7 +142,8 @@ impl DurableDisk {
         self.faults_changed.notify_all();
     }
 
-    /// Takes over the faults that fail a single request, and returns the rest of the impairment for the VMM to apply.
+    /// Takes over the faults that fail a single request, and returns the rest of the *impairment*, the disk's set of
+    /// active faults, for the VMM to apply.
     ///
     /// The VMM could inject these too, but a recording must show where the failure happened.
     pub(crate) fn take_single_faults(&self, impairment: DiskImpairment) -> DiskImpairment {
@@ -303,11 +304,13 @@ impl DurableDisk {
 
         self.with_content(|content| {
             let range = event.range();
+            // The crash layer does not know the disk's size, so the bounds are checked here for both cases.
             content.cache.check_bounds(range.end, 0)?;
             if let Some(layer) = &mut content.crash_layer {
                 // The range of a flush is empty, so a flush changes nothing here.
                 layer.change(range, data)?;
             } else {
+                // Marks never arrive here, because `mark` records them directly.
                 match event {
                     DiskEvent::Write(..) => content.cache.write(range.start, data)?,
                     DiskEvent::Fua(..) => content.cache.write_through(range.start, data)?,

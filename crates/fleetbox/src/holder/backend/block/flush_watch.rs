@@ -16,7 +16,8 @@ const SIZES_KEPT: usize = 1024;
 #[derive(Default)]
 pub(super) struct FlushWatch {
     unflushed_bytes: u64,
-    /// The sizes of the first [`SIZES_KEPT`] flushes since this list was last emptied.
+    /// The sizes of the first [`SIZES_KEPT`] flushes since this list was last emptied. A fault test reads them to learn
+    /// which sizes to aim at.
     pub sizes_kib: Vec<u64>,
     pub trap: Option<FlushTrap>,
 }
@@ -47,7 +48,8 @@ impl FlushWatch {
         }
 
         let Some(trap) = &mut self.trap else { return };
-        // Counting begins with the first flush that is large enough. From then on, every flush counts.
+        // Counting begins with the first flush that is large enough, so that a test can aim at a checkpoint among small
+        // commits. From then on, every flush counts, so that it can also hit the flushes that follow that one.
         if trap.seen > 0 || size_kib >= trap.aim.from_kib {
             trap.seen += 1;
         }

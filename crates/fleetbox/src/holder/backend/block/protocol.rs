@@ -63,7 +63,7 @@ const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 const PAYLOAD_BYTES_MIN: u32 = 1;
 const PAYLOAD_BYTES_PREFERRED: u32 = 4096;
 
-/// How the client left.
+/// How the client left. A disk that simulates power cuts saves its cache after a disconnect, and drops it after a loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientEnd {
     /// The client announced the end of the connection.
@@ -265,6 +265,8 @@ impl<R: Read, W: Write> BlockClient<R, W> {
             offset: u64::from_be_bytes(self.read_array()?),
             length: u32::from_be_bytes(self.read_array()?),
         };
+        // The limit bounds the buffer that a client can make this process allocate. Other commands carry no data, so
+        // their length may be larger.
         if request.length > PAYLOAD_BYTES_MAX
             && matches!(request.command, COMMAND_READ | COMMAND_WRITE)
         {

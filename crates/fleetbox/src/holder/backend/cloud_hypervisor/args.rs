@@ -52,6 +52,8 @@ pub(super) fn arguments(plan: &BootPlan, landlock: bool) -> Vec<String> {
 }
 
 /// Describes the hardware that the guest can observe. Snapshots store the hash of this text, so it must never change.
+/// It therefore keeps the `file=` form of the console, and omits the offloads, which are only the defaults, and
+/// Landlock, which depends on the host.
 pub(super) fn description(plan: &BootPlan) -> Vec<String> {
     build(plan, format!("file={}", quote_path(&plan.console)), "", false)
 }

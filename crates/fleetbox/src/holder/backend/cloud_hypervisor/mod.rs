@@ -69,6 +69,7 @@ pub(crate) async fn boot(
     ports: Vec<OwnedFd>,
 ) -> Result<CloudHypervisor> {
     let failed = |action| move |e: io::Error| vmm::start_error(plan, action, e);
+    // The VM's previous VMM may still be exiting, and have the disk locked.
     vmm::wait_for_disk_unlock(&plan.disk).await.map_err(failed("prepare the disk of"))?;
 
     // The API listens on an abstract socket in the cluster's network namespace. So nobody outside can connect, and
@@ -91,7 +92,8 @@ pub(crate) async fn boot(
     let guest_runs = async { is_running.wait_for(|is_running| *is_running).await.is_ok() };
     let started = match tokio::time::timeout(BOOT_TIMEOUT, guest_runs).await {
         Ok(true) => Ok(()),
-        // The event pipe has closed, which happens when the VMM exits.
+        // The event pipe has closed, which happens when the VMM exits. Wait for that exit, so that its real reason is
+        // recorded before `abort_start` kills the VMM.
         Ok(false) => {
             vmm.wait().await;
             Err(io::Error::other("cloud-hypervisor exited immediately"))
@@ -187,6 +189,7 @@ impl BackendVm for CloudHypervisor {
 
     fn set_disk(&self, disk: DiskImpairment) -> VmFuture<'_, ()> {
         Box::pin(async move {
+            // The default asks for no faults, which is always the case here.
             if disk == DiskImpairment::default() {
                 return Ok(());
             }

@@ -56,13 +56,15 @@ pub(super) async fn save(
         }
     };
 
+    // The rest needs nothing from the guest, so it comes after the resume, to keep the pause short.
     let scratch = vm.plan.scratch.clone();
     let owned_plan = plan.clone();
     vmm::run_blocking(move || move_into_snapshot(&scratch, &owned_plan)).await.map_err(failed)?;
     Ok(outcome)
 }
 
-/// Pauses the VM, writes its state and copies its disk. Resumes it once all VMs of the snapshot have got that far.
+/// Pauses the VM, writes its state and copies its disk. Resumes it once all VMs of the snapshot have got that far. If
+/// it resumed earlier, it could send another VM a frame that the snapshot would show as received but never sent.
 async fn write_while_paused(
     vm: &CloudHypervisor,
     plan: &SavePlan,
@@ -109,7 +111,8 @@ async fn resume_after_failure(vm: &CloudHypervisor, was_paused: bool) {
     }
 }
 
-/// Turns the VMM's files in `scratch` into the snapshot's device file and memory file, and syncs the snapshot.
+/// Turns the VMM's files in `scratch` into the snapshot's memory file and its *device file*, which contains the
+/// configuration and all other state. Then syncs the snapshot.
 fn move_into_snapshot(scratch: &Path, plan: &SavePlan) -> io::Result<()> {
     let config = read_untrusted(&scratch.join(saved::CONFIG))?;
     let state = read_untrusted(&scratch.join(saved::STATE))?;

@@ -69,6 +69,8 @@ fn map_memory_from_file(state: &mut Value) -> Option<()> {
         let length = mapping["size"].as_u64()?;
         let range =
             ranges.iter().find(|range| range.address == address && range.length == length)?;
+        // `apply_plan` backs only this one zone with the file. Any other memory, such as hot-plugged virtio-mem, would
+        // not be restored.
         if mapping["zone_id"] != MEMORY_ZONE || mapping["virtio_mem"] != false {
             return None;
         }
@@ -133,7 +135,8 @@ fn apply_plan(config: &mut Map<String, Value>, plan: &BootPlan) -> Option<()> {
     // The console goes to the VMM's standard output, even if the saved VM wrote it to a file.
     *config.get_mut("serial")? = json!({ "mode": "Tty" });
 
-    // Replace the plain memory with one zone, which is a private mapping of the snapshot's memory file.
+    // Replace the plain memory with one zone, which is a private mapping of the snapshot's memory file. Only a zone can
+    // name a file, and the top-level size must be zero when there are zones.
     let memory = config.get_mut("memory")?.as_object_mut()?;
     let file = &plan.restore.as_ref()?.memory;
     let size_bytes = u64::from(plan.memory_mib) << 20;

@@ -25,6 +25,7 @@ const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
 /// symlinks.
 pub(super) fn files(program: &Path, found_at: &Path) -> Vec<PathBuf> {
     let mut files = vec![program.to_owned()];
+    // In a store, each dependency has its own directory next to the program's, so the whole store is needed.
     for store in STORES {
         if program.starts_with(store) {
             files.push(PathBuf::from(store));
@@ -61,7 +62,8 @@ pub(super) fn is_relocatable(program: &Path) -> bool {
     file.read_exact(&mut magic).is_ok() && magic == ELF_MAGIC
 }
 
-/// The program's installation prefix, if that is outside `/usr` and contains QEMU's data files.
+/// The program's installation prefix, if that is outside `/usr` and contains QEMU's data files. Without that check, a
+/// program in `~/bin` would expose unrelated directories such as `~/lib`.
 fn qemu_prefix(program: &Path) -> Option<&Path> {
     let bin = program.parent()?;
     if !bin.ends_with("bin") && !bin.ends_with("libexec") {

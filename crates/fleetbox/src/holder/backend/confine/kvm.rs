@@ -12,7 +12,8 @@ pub(super) const PATH: &str = "/dev/kvm";
 const OTHERS_READ_WRITE: u32 = 0o006;
 const GROUP_READ_WRITE: u32 = 0o060;
 
-/// The ways to reach the device, in order of preference.
+/// The ways to reach the device, in order of preference. Each gives the VMM more rights than the one before: a node
+/// only opens this device, whereas a group may open other files too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KvmAccess {
     /// Nothing needs to be done: everybody may open the host's device, or the VMM does not use it.

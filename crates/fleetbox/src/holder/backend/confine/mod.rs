@@ -110,6 +110,7 @@ pub(super) fn for_vmm(
 
     let user = vmm_user(plan);
     let uses_kvm = plan.accel == Accel::Kvm;
+    // `user` is `None` if the VMM keeps this process's user, whose access to the device needs no arranging.
     let kvm_access = if user.is_some() && uses_kvm { KvmAccess::detect() } else { KvmAccess::Open };
     let user = match kvm_access {
         KvmAccess::Open | KvmAccess::OwnNode(_) => user,
@@ -128,6 +129,8 @@ pub(super) fn for_vmm(
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
 
+    // The files are opened now, so that the sandbox gets exactly the files that were checked, even if a path is
+    // swapped.
     let opened = open_vm_files(plan, vm_files(plan, memory_file), user.as_ref())?;
     let mut extra_paths = configured_files();
     if uses_kvm {
@@ -202,6 +205,7 @@ fn build_confinement(
         let rules = visible.iter().map(|entry| (&entry.file, entry.access != PathUse::Read));
         Files::Landlock(landlock::rules(rules)?)
     } else {
+        // This host has neither mechanism, so only ordinary file permissions limit which files the VMM opens.
         Files::Host
     };
 
@@ -396,7 +400,8 @@ fn vmm_user(plan: &BootPlan) -> Option<ChildUser> {
     if !confine::is_mapped(FIRST_UID + UID_COUNT - 1) {
         return Some(ChildUser { uid: NOBODY, gid: NOBODY, groups });
     }
-    // An ID derived from the disk's path is the same at each start, and very likely differs between VMs.
+    // An ID derived from the disk's path is the same at each start, and very likely differs between VMs. Separate IDs
+    // keep one VMM from signalling another or opening its files.
     let hash = crate::base::digest::crc32(plan.disk.as_os_str().as_bytes());
     Some(ChildUser { uid: FIRST_UID + hash % UID_COUNT, gid: GID, groups })
 }

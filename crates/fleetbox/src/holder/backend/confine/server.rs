@@ -52,13 +52,15 @@ fn for_mount(plan: &BootPlan, program: &Path, mount: &LiveMount) -> io::Result<C
     let user = user::is_privileged().then(|| ChildUser { uid, gid, groups: Vec::new() });
 
     let access = if mount.read_only { PathUse::Read } else { PathUse::Write };
-    // With the dot, the open fails unless the path is a directory.
+    // With the dot, the open fails unless the path is a directory. Under sudo, it uses the rights of the user who ran
+    // sudo, so that nobody can mount a directory that they cannot read.
     let file = user::open_as_invoking(&mount.host.join("."))?;
     let mounted_dir = VisiblePath { path: mount.host.clone(), access, file };
 
     let mut extra_paths = configured_files();
     // A path inside the mount is already visible, and listing it again would make it read-only.
     extra_paths.retain(|(path, _)| !path.starts_with(&mount.host));
+    // virtiofsd reads the system's maximum number of descriptors from this file.
     extra_paths.push(("/proc/sys/fs/nr_open".into(), PathUse::Read));
     let visible = visible_paths(plan, program, extra_paths, vec![mounted_dir]);
     let mut confinement = build_confinement(plan, &visible, user, Path::new("/"))?;

@@ -2,7 +2,8 @@
 //!
 //! The test creates a file in the state directory: `fake-save`, `fake-restore`, `fake-impair` or `fake-stop`. If it
 //! contains `killed`, the step fails as if the VMM had been killed from outside. Otherwise, it fails as if the VMM had
-//! crashed, with the file's text as its log.
+//! crashed, with the file's text as its log. Tests need both, because a crash can be blamed on a snapshot, and a kill
+//! must not be.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;

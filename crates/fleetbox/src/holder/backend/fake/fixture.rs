@@ -23,7 +23,8 @@ const PROGRAM_INDEX: usize = 3;
 /// A path in the guest, and the host path that replaces it.
 pub(super) type MountedPath = (String, PathBuf);
 
-/// Unpacks the fixtures that the cloud-init seed, `config`, makes a real guest mount at each boot.
+/// Unpacks the fixtures that the cloud-init seed, `config`, makes a real guest mount at each boot. The plan only lists
+/// each drive's image and serial number, so the guest paths have to come from the seed.
 pub(super) fn mount(plan: &BootPlan, config: &Value) -> io::Result<Vec<MountedPath>> {
     let mut mounted = Vec::new();
     for pair in mount_arguments(config).chunks(2) {

@@ -253,7 +253,8 @@ impl FakeConnection {
     }
 }
 
-/// Spawns a shell for the command line, in a new session and with only the guest's environment.
+/// Spawns a shell for the command line, with only the guest's environment. It leads a new Unix session, so that a
+/// signal to its process group reaches exactly the command and its children.
 fn spawn(guest: &FakeGuest, text: &[u8]) -> std::io::Result<Child> {
     let mut path = guest.home.join(".bin").into_os_string();
     path.push(":/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");

@@ -10,7 +10,8 @@ use rustix::fs::OFlags;
 
 use crate::sys::nofollow;
 
-/// The directory of substitute programs. It is not archived, because every start writes it again.
+/// The directory of the scripts that stand in for `sudo`, `reboot` and other commands in the fake guest. It is not
+/// archived, because every start writes it again.
 const PROGRAMS: &str = ".bin";
 
 /// Writes the content of `home` to the file at `target`.

@@ -84,6 +84,7 @@ pub(super) async fn boot(
     let udp_echo = udp_echo.map_err(failed("serve echo"))?;
 
     // The home directory is only filled at the first boot, so that the guest's files survive a restart.
+    // `guest_from_seed` creates it, so the check comes before that.
     let (paused, is_paused) = watch::channel(false);
     let is_first_boot = !home_dir(plan).exists();
     let guest = guest_from_seed(plan, is_paused.clone()).map_err(failed("read the seed"))?;

@@ -63,6 +63,8 @@ impl DebugAccess {
 
 /// Writes the guest's memory and registers to the file, as an ELF core. QEMU pauses the guest meanwhile.
 pub(super) async fn dump_memory(qmp: &Qmp, file: OwnedFd) -> io::Result<()> {
+    // Subscribe before the dump starts, so that its completion is not missed. QEMU's sandbox cannot open the file by
+    // name, so it gets the descriptor.
     let mut events = qmp.events();
     qmp.pass("getfd", &json!({ "fdname": "dump" }), file.as_fd()).await?;
     // With `paging`, QEMU would follow the guest's page tables, which may be damaged or hostile. With `detach`, the

@@ -76,6 +76,8 @@ impl DiskFaultFilters {
             return Ok(());
         }
 
+        // A node's rules are fixed when it is created, so other errors need a new node. The old one is only deleted
+        // after the device has moved, because QEMU refuses to delete a node that is in use.
         self.node_count += 1;
         let new_node = format!("{}-failing{}", self.device, self.node_count);
         vm.execute("blockdev-add", error_node(&new_node, &self.node, errors)).await?;
@@ -103,6 +105,7 @@ async fn delete_node(vm: &QemuVm, node: &str) -> Result<()> {
 /// Describes a node called `name` that injects `errors`, and passes all other requests to the node `below` (QEMU's
 /// `docs/devel/blkdebug.rst`).
 fn error_node(name: &str, below: &str, errors: &DiskImpairment) -> Value {
+    // fleetbox refuses to combine a single failing request with any other error, so these returns omit nothing.
     if let Some(nth) = errors.fail_write {
         return single_error_node(name, below, "write_aio", "write", nth);
     }

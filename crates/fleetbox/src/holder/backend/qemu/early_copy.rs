@@ -47,6 +47,7 @@ pub(super) async fn begin<'a>(
         if !is_in_progress {
             return discard(migration).await;
         }
+        // Holding back any earlier would only leave more memory to copy after the preparation.
         if !is_held && is_nearly_done(&progress) {
             migration.set_pace(Pace::Held).await?;
             is_held = true;

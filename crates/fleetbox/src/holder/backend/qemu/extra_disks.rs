@@ -47,8 +47,8 @@ impl ExtraDisks {
     ) -> Result<()> {
         for DiskPlan { placed, .. } in &self.attached {
             // A durable disk, which loses unflushed writes in a power cut, has an NBD server in this process. That
-            // server delays flushes and fails single requests itself. It serves all of the disk's slots, so the longest
-            // delay applies.
+            // server delays flushes, which QEMU's filters cannot do. It also fails single requests, so that its log of
+            // writes shows where they failed. It serves all of the disk's slots, so the longest delay applies.
             let durable = unpoisoned(&vm.durable).get(placed.name.as_str()).cloned();
             if let Some(server) = &durable {
                 let delays =
@@ -89,6 +89,7 @@ impl ExtraDisks {
 
         for device in slots::devices(&disk.placed) {
             if let Err(e) = vm.execute("device_add", device).await {
+                // Remove the nodes and any devices that were already added, so that the slots can be used again.
                 self.detach(vm, disk).await?;
                 return Err(e);
             }

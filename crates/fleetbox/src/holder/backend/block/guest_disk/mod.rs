@@ -80,7 +80,7 @@ impl GuestDisk {
         self.socket.path()
     }
 
-    /// Replaces the disk's impairment.
+    /// Replaces the disk's *impairment*, its injected speed limits and errors.
     pub(in crate::holder::backend) fn impair(&self, impairment: DiskImpairment) {
         *unpoisoned(&self.shared.impairment) = impairment;
         unpoisoned(&self.shared.single).set(&impairment);
@@ -116,7 +116,8 @@ impl Drop for GuestDisk {
     }
 }
 
-/// Accepts connections, and serves each on a thread. A new connection ends the previous one.
+/// Accepts connections, and serves each on a thread. A new connection ends the previous one. There is only one client,
+/// so a new connection means that it has given up on the old one.
 async fn listen(
     listener: &UnixListener,
     shared: &Arc<SharedDisk>,

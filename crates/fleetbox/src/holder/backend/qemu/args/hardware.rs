@@ -83,7 +83,8 @@ pub(super) fn add_rest(args: &mut Args, plan: &BootPlan) {
     for text in &hardware.smbios_strings {
         args.add("-smbios", format!("type=11,value={}", escape_commas(text)));
     }
-    // This comes after the user's strings, because systemd keeps the first credential of each name.
+    // This comes after the user's strings, because systemd keeps the first credential of each name, and the user's own
+    // must win.
     if plan.control_nic && matches!(plan.boot, Boot::Firmware(_) | Boot::Bios) {
         args.add("-smbios", format!("type=11,value={}", unmanaged_control_nic()));
     }

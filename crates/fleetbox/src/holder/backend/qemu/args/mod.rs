@@ -194,6 +194,7 @@ fn add_machine(args: &mut Args, plan: &BootPlan) {
 fn accel_option(plan: &BootPlan) -> String {
     match plan.accel {
         Accel::Kvm => "kvm".to_owned(),
+        // In some QEMU versions, pausing a VM can hang with the interrupt controller that macOS provides.
         Accel::Hvf if plan.workaround == Some(QemuWorkaround::EmulatedInterruptController) => {
             "hvf,kernel-irqchip=off".to_owned()
         }
@@ -201,6 +202,8 @@ fn accel_option(plan: &BootPlan) -> String {
         Accel::Tcg => {
             let cache_mib =
                 if plan.nested_virt { TRANSLATION_CACHE_NESTED_MIB } else { TRANSLATION_CACHE_MIB };
+            // The virtual CPUs share one thread if the host has too few cores, or if QEMU is too old to run them in
+            // parallel safely.
             let threads = match plan.turns {
                 Turns::SideBySide => "multi",
                 Turns::InTurn => "single",
@@ -224,7 +227,8 @@ fn cpu_option(plan: &BootPlan) -> String {
 
 fn emulated_cpu(plan: &BootPlan) -> String {
     match plan.arch {
-        // This is an Armv8.2 CPU, and E0PD came with Armv8.5. The model `max` has no property that turns it off.
+        // Some QEMU versions abort when a recent Linux runs on a CPU with the feature E0PD, and the model `max` has no
+        // property that turns it off. This is an Armv8.2 CPU, and E0PD came with Armv8.5.
         Arch::Aarch64 if plan.workaround == Some(QemuWorkaround::CpuWithoutE0pd) => {
             "neoverse-n1".to_owned()
         }

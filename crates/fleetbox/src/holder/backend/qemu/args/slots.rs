@@ -55,7 +55,8 @@ pub(super) fn add_all(args: &mut Args, plan: &BootPlan, is_description: bool) {
     }
 }
 
-/// A multipath disk occupies several slots. The first one identifies the disk.
+/// A multipath disk, which the guest reaches through several controllers, occupies several slots. The first one
+/// identifies the disk.
 fn first_slot(placed: &PlacedDisk) -> u8 {
     placed.slots.first().copied().unwrap_or_default()
 }
@@ -99,7 +100,9 @@ pub(crate) fn node(
         file_node(&plan.file)
     };
 
-    // A shared disk is a raw file, and a durable disk is served as one. Any other disk is a qcow2 overlay.
+    // A disk that several VMs share is a raw file, because each QEMU would cache and change qcow2's tables without the
+    // others noticing. A durable disk is served as a raw one, and must receive every flush. Any other disk is a qcow2
+    // overlay.
     let is_overlay = !disk.shared && !disk.durable;
     let mut node = json!({
         "driver": "raw", "node-name": node_name(&plan.placed), "file": storage, "read-only": disk.read_only,
