@@ -86,6 +86,7 @@ fn remove_leftovers(dir: &ClusterPaths) -> Result<Vec<PathBuf>> {
 /// Removes a stopped member if it is ephemeral, or if the start that created it was abandoned. Returns whether it was
 /// removed. The caller must hold the cluster lock.
 pub(super) fn remove_if_done(member: &MemberPaths) -> Result<bool> {
+    // An unreadable record does not count as ephemeral, because the VM may be one that a user wants to keep.
     let is_ephemeral = matches!(VmRecord::read(member), Ok(Some(record)) if record.ephemeral);
     let should_remove = is_ephemeral || is_start_abandoned(member)?;
     if should_remove {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! 1. The caller re-executes its own executable, and the hook in `entry.rs` calls [`enter`] before `main`.
-//! 2. That process becomes the warden (`warden.rs`). It reads the caller's `Open` request and starts the holder.
+//! 2. That process becomes the *warden* (`warden.rs`), which outlives the holder in order to clean up after it. It
+//!    reads the caller's `Open` request and starts the holder.
 //! 3. The holder drops the capabilities that it does not need (`privileges.rs`), starts its log (`log.rs`), takes the
 //!    holder lock, creates the network (`net/`), and binds its control socket.
 //! 4. `server.rs` accepts connections, and `request.rs` turns each request into calls on `state/`, which runs the VMMs
@@ -66,6 +67,7 @@ const MACOS_OPEN_MAX: u64 = 10_240;
 /// Runs this process in `role`, and never returns. `control` is the connection to the process that started it. This
 /// must be called before `main`, while there is only one thread.
 pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
+    // Rust's runtime would do this just before `main`, which this process never reaches.
     process::ignore_sigpipe();
     let start: fn(HolderConfig, &UnixStream) -> Result<StartOutcome> = match role {
         Role::Warden => warden::start_holder,
@@ -84,8 +86,9 @@ pub(crate) fn enter(role: Role, mut control: UnixStream) -> ! {
             process::exit_now(0)
         }
         Ok(StartOutcome::Holder(config, passed_caller)) => {
-            // If the warden has passed the caller's connection on, `control` leads to the warden. It is closed here,
-            // which the warden waits for.
+            // A forked holder has inherited the caller's connection as `control`. In a re-executed one, `control` leads
+            // to the warden, which has sent the caller's connection over it. That `control` is closed here, which the
+            // warden waits for.
             let caller = passed_caller.unwrap_or(control);
             run_and_exit(config, caller)
         }
@@ -118,7 +121,8 @@ fn run_and_exit(config: HolderConfig, mut caller: UnixStream) -> ! {
     // not run on it.
     let spawned =
         std::thread::Builder::new().name("holder".into()).spawn(move || run(&config, caller));
-    // The main thread only waits and exits, so it can ignore a failure to drop its privileges.
+    // A new thread inherits its creator's capabilities, so the main thread can only drop its own after the spawn. It
+    // only waits and exits, so it can ignore a failure.
     drop(privileges::limit_main_thread());
 
     let succeeded = spawned.is_ok_and(|thread| matches!(thread.join(), Ok(Ok(()))));

@@ -150,7 +150,8 @@ fn arguments(device: ServedDevice<'_>) -> Vec<String> {
 }
 
 fn virtiofsd_arguments(mount: &LiveMount) -> Vec<String> {
-    // `confine` sets up the sandbox and the descriptor limit, so virtiofsd's own are turned off.
+    // `confine` sets up the sandbox and the descriptor limit, so virtiofsd's own are turned off. It runs as the caller
+    // and no other user, so `--modcaps` gives up the capabilities that it would keep for acting as others.
     let mut arguments = split_words(&format!(
         "--fd={SOCKET_FD} --sandbox=none --rlimit-nofile=0 --inode-file-handles=never --log-level=warn \
          --modcaps=-chown:-dac_override:-fowner:-fsetid:-setgid:-setuid:-mknod:-setfcap"

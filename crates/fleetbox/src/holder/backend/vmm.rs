@@ -103,7 +103,8 @@ impl Vmm {
         fd::inherit(&mut command, fds);
 
         // An overlay's header refers to the layer below by its bare file name, and cloud-hypervisor resolves that name
-        // in its working directory.
+        // in its working directory. For a durable disk, which the holder opens and serves itself, the VMM has no such
+        // name to resolve.
         let directory = match plan.disk.parent() {
             Some(dir) if !plan.layers.is_empty() && !plan.durable => dir,
             _ => Path::new("/"),
@@ -196,8 +197,8 @@ impl Vmm {
 
 /// Supervises the VMM until it exits, cleans up, and then publishes the reason in `ended`.
 ///
-/// The VMM is killed on request, when its [`Vmm`] is dropped, or when one of its device servers fails. `log_filter` is
-/// the task that copies its standard error to the log, if there is one.
+/// The VMM is killed on request, when its [`Vmm`] is dropped, or when one of its device servers fails, because the
+/// guest would then hang silently. `log_filter` is the task that copies its standard error to the log, if there is one.
 async fn reap(
     mut child: Child,
     log_filter: Option<JoinHandle<()>>,
@@ -210,6 +211,7 @@ async fn reap(
     // Set once this task has killed the VMM.
     let mut kill_reason: Option<String> = None;
     let mut guest_shut_down = false;
+    // An exit status does not show who sent a SIGKILL. A rise in this host-wide count points to the OOM killer.
     let oom_kills_before = memory::out_of_memory_kills();
     let status = loop {
         tokio::select! {

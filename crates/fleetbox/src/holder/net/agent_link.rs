@@ -55,9 +55,11 @@ impl Network {
 }
 
 async fn private_switch() -> io::Result<ControlNic> {
-    // Nobody serves this gateway's requests, so the guest cannot reach anything through it.
+    // Nobody serves this gateway's requests, so the guest cannot reach anything through it. `None` means that the guest
+    // attaches to the switch itself, and not through a kernel bridge.
     let (switch, _requests) = Switch::start(None)?;
     let mac = address::mac(agent::MAC).ok_or(io::ErrorKind::InvalidData)?;
+    // With `open: false`, the guest may only send from these two addresses.
     let port = Port { tap: PORT, mac, address: *agent::ADDRESS.ip(), open: false };
     switch.change_port(PortChange::Add, port).await?;
     // The port is not detached, so it carries frames at once.
@@ -73,6 +75,7 @@ impl AgentLink {
         }
     }
 
+    /// Opens the raw socket over which a VM that was restored from a snapshot gets its own name and addresses.
     pub(super) async fn identity_socket(&self) -> io::Result<IdentitySocket> {
         match self {
             Self::Tap(tap) => tap.identity_socket().await,

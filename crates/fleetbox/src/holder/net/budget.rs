@@ -82,8 +82,8 @@ impl Budget {
         Self::new(self.0.total_max, self.0.per_member_max)
     }
 
-    /// Accepts the next connection that fits the budget, and resets those that do not. It is charged to the member
-    /// `to`, or to its source address if `to` is `None`.
+    /// Accepts the next connection that fits the budget, and resets those that do not. For a forwarded host port, `to`
+    /// is the member that the port leads to, which is charged. If `to` is `None`, the connection's source is charged.
     pub(crate) async fn accept(
         &self,
         listener: &TcpListener,
@@ -99,6 +99,7 @@ impl Budget {
                     continue;
                 }
             };
+            // Members are counted by IPv4 address, so an IPv6 source cannot be charged.
             let from = match from.ip() {
                 IpAddr::V4(from) => Some(from),
                 IpAddr::V6(_) => None,

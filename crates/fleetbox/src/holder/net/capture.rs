@@ -126,7 +126,8 @@ impl Drop for FrameCapture {
     }
 }
 
-/// The capture thread: copies frames to the file until `stop` is woken. Frames beyond `bytes_left` count as lost.
+/// The capture thread: copies frames to the file until `stop` is woken. Frames beyond `bytes_left` count as lost. The
+/// thread also outlives its source, so that a capture whose VM has ended still reports its totals instead of failing.
 fn run(
     source: &dyn FrameSource,
     stop: &ThreadWaker,
@@ -147,7 +148,8 @@ fn run(
             Err(e) => return Err(e.into()),
         }
         let stopping = !fds[1].revents().is_empty();
-        // Under a flood the socket is never empty, so look for a stop request after each batch, and limit what follows it.
+        // Under a flood the socket is never empty, so look for a stop request after each batch, and limit the batches
+        // that follow one.
         let mut batches_left = if stopping { FINAL_BATCHES_MAX } else { 1 };
         let mut may_have_more = !source_closed;
         while may_have_more && batches_left > 0 {
@@ -173,7 +175,8 @@ fn run(
                         break;
                     }
                     Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                    // The VM has ended, and its tap is gone.
+                    // The VM has ended, and its tap is gone. The kernel reports that only once, so unlike a closed
+                    // socket, this one can still be polled.
                     Err(e) if e.kind() == io::ErrorKind::NetworkDown => {
                         may_have_more = false;
                         break;

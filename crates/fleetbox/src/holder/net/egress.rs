@@ -19,7 +19,8 @@ use crate::model::policy::EgressRules;
 
 /// The timeout for connecting to a destination, including any attempt through the host's proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to try a direct connection before falling back to the host's proxy.
+/// How long to try a direct connection before falling back to the host's proxy. A firewall may drop the attempt
+/// silently, so this must leave the proxy most of [`CONNECT_TIMEOUT`].
 const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A connection is closed after this many unanswered probes.
 const KEEPALIVE_PROBES: u32 = 10;
@@ -99,6 +100,7 @@ impl EgressProxy {
             // Brackets separate the address from the port in a `CONNECT` request.
             IpAddr::V6(address) => format!("[{address}]"),
         };
+        // A real address may be reachable without the proxy, as in the host's own network, so try that first.
         let direct = tokio::time::timeout(DIRECT_CONNECT_TIMEOUT, TcpStream::connect(destination));
         let direct = direct.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         match direct {
@@ -129,7 +131,8 @@ fn set_stream_options(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Connects to the host's loopback, over IPv4 and then IPv6. The policy has already allowed the port.
+/// Connects to the host's loopback, over IPv4 and then IPv6, since a service may listen on only one of them. The policy
+/// has already allowed the port.
 async fn dial_host(port: u16) -> io::Result<TcpStream> {
     match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
         Ok(host) => Ok(host),

@@ -14,10 +14,11 @@ pub(crate) struct NetworkFaultConfig {
     pub cuts: BTreeSet<(u32, u32)>,
     /// No frame passes to or from these taps, whichever other taps exist now or later.
     pub isolated: BTreeSet<u32>,
-    /// The impairments of the members' links.
+    /// For each tap, the link faults, such as delay or loss, that its frames pass through.
     pub links: BTreeMap<u32, Vec<LinkStageConfig>>,
-    /// The source addresses of the member behind each tap.
+    /// The source addresses of the member behind each tap. Where frames are filtered in userspace, they identify the
+    /// sender in a cut, and reveal spoofed frames.
     pub senders: BTreeMap<u32, SourceAddresses>,
-    /// Taps that do not exist yet.
+    /// The taps of members that are still booting. They may not exist yet, so nothing can be attached to them.
     pub booting: BTreeSet<u32>,
 }

@@ -98,6 +98,7 @@ impl GatewayRequestHandler {
         let Some(_share) = self.proxy.budget.take(member) else {
             return self.reply(make_answer(Err(io::ErrorKind::QuotaExceeded.into())));
         };
+        // A policy can allow a host by name, but the guest's packet only contains an address.
         let names = self.proxy.destination_names(member, to).await;
         // If the test runs on another host, a port of that host is reached through a local port that forwards to it.
         // The policy still applies to `to`.
@@ -131,6 +132,7 @@ impl GatewayRequestHandler {
         // The gateway relays a TCP flow to a socket, so give it one end of a loopback connection and serve the other.
         let pair = stream_pair().await;
         let pair = pair.and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
+        // Every answer needs a guard. Nothing waits for this one, because `serve_stream` sees the socket close.
         let (guard, _guard_dropped) = oneshot::channel();
         match pair {
             Ok((ours, theirs)) => {

@@ -36,7 +36,8 @@ struct HostProxyInner {
     proxy: Proxy,
     /// The environment's proxy settings, used only for their `NO_PROXY` list.
     exceptions: Option<Proxy>,
-    /// The names that have a placeholder. A name's index is its offset from [`FIRST_PLACEHOLDER`].
+    /// The names that have a placeholder. A name's index is its offset from [`FIRST_PLACEHOLDER`]. Names are never
+    /// removed, so an address that a guest has cached keeps its meaning.
     names: Mutex<Vec<String>>,
 }
 
@@ -88,7 +89,8 @@ impl HostProxy {
         let mut names = unpoisoned(&self.0.names);
         let mut index = names.iter().position(|known| known == name);
         // The guest chooses the name, and it ends up in a `CONNECT` request. `is_host_name` keeps out line breaks, and
-        // addresses in disguise such as `0x7f.1`.
+        // addresses in disguise such as `0x7f.1`. `is_public` keeps out single labels and private domains, which name
+        // nothing on the internet.
         if index.is_none()
             && allocate
             && names.len() < NAMES_MAX

@@ -97,7 +97,8 @@ impl IdentityChannel {
             lines.push(HelperLine::new(link.identity_socket().await?)?);
         }
         // All forks of a snapshot share the token, and a channel can receive the replies of all of them. Starting each
-        // channel at a random number tells those replies apart.
+        // channel at a random number tells those replies apart. The shift leaves room for 65,536 requests between any
+        // two different starts.
         let random_start = random::bytes::<4>().map_err(io::Error::other)?;
         let request_number = u64::from(u32::from_le_bytes(random_start)) << 16;
         Ok(Self { lines, token: token.to_owned(), request_number })

@@ -35,7 +35,8 @@ fn read(file: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the address of the guest's newest unexpired lease. Only private addresses count.
+/// Returns the address of the guest's newest unexpired lease, which is the first match in the file. Only private
+/// addresses count, so that a forged entry cannot point to the host's loopback or the internet.
 fn find_lease(text: &str, name: &str, mac: &str, now_s: u64) -> Option<Ipv4Addr> {
     // bootpd omits leading zeros, so MAC addresses cannot be compared as text.
     let octets = |mac: &str| -> Option<Vec<u8>> {

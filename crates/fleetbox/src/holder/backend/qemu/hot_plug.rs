@@ -44,10 +44,12 @@ impl NicSlots {
         };
         vm.execute("netdev_add", netdev).await?;
 
+        // The empty `romfile` omits the option ROM, since nothing boots from the network.
         let device = json!({
             "driver": "virtio-net-pci", "id": nic_device_id(slot), "bus": id, "netdev": id, "mac": mac, "romfile": "",
         });
         if let Err(e) = vm.execute("device_add", device).await {
+            // The slot stays free, and the next NIC in it will need this netdev ID.
             vm.execute("netdev_del", json!({ "id": id })).await?;
             return Err(e);
         }

@@ -51,7 +51,8 @@ const COPY_ID: &str = "copy";
 /// The ID of the descriptor set through which QEMU opens the target file of a disk copy.
 const COPY_FDSET_ID: u32 = 1;
 
-/// How eagerly a migration proceeds.
+/// How eagerly a migration proceeds. `Early` and `Held` let `early_copy` transfer most of the memory before the guest
+/// is ready to be saved. QEMU has no way to keep a migration open, so they only delay its end.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pace {
     /// Copy at full speed, and finish as soon as the guest's pause would be short.
@@ -104,7 +105,8 @@ impl<'a> Migration<'a> {
         }
 
         let source_events = enable_events(source).await?;
-        // If the source was itself restored from a snapshot, this capability is still set from that restore.
+        // If the source was itself restored from a snapshot, this capability is still set from that restore. It is
+        // turned off here, because the receiver starts with an empty memory file and needs every page.
         set_capability(source, IGNORE_SHARED_MEMORY, false).await?;
         let mut migration = Self { source, source_events, receiver, receiver_events, relay_result };
         migration.set_pace(pace).await?;
@@ -145,6 +147,7 @@ impl<'a> Migration<'a> {
                 let paused_copy = wait_for_completion(source, &mut source_events, &mut paused_at);
                 with_timeout(PAUSED_COPY_TIMEOUT, paused_copy).await?;
             }
+            // The source has only sent everything. The receiver may still be loading it, and can still fail.
             with_timeout(
                 PAUSED_COPY_TIMEOUT,
                 wait_for_completion(receiver, &mut receiver_events, &mut None),
@@ -314,6 +317,7 @@ pub(super) async fn begin_disk_copy(qmp: &Qmp, node: &str, target: &Path) -> io:
     });
     qmp.execute_with("blockdev-add", &target_node).await?;
 
+    // With `top`, the job copies only the overlay, and nothing from the layers below it.
     let job = json!({ "job-id": COPY_ID, "device": node, "target": COPY_ID, "sync": "top" });
     let started = qmp.execute_with("blockdev-backup", &job).await;
     if started.is_err() {

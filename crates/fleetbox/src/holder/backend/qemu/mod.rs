@@ -82,13 +82,15 @@ pub(crate) async fn boot(plan: &BootPlan, ports: Vec<OwnedFd>) -> Result<QemuVm>
     let vm = start(plan, MemoryBacking::Restored(&restore.memory), ports).await?;
     let load_and_resume = async {
         migration::restore(&vm.qmp, &restore.device).await?;
-        // The saved state includes any cable that a fault had unplugged, so plug them all in again.
+        // The saved state includes any cable that a fault had unplugged, so plug them all in again. NIC 0 is the main
+        // one, and `plan.nics` lists only the extra ones.
         for nic in 0..=plan.nics.len() {
             let link = json!({ "name": args::nic_id(nic), "up": true });
             vm.qmp.execute_with("set_link", &link).await?;
         }
         vm.qmp.execute("cont").await
     };
+    // QEMU exits if it rejects the saved state, and then no reply will come.
     let restored = tokio::select! {
         restored = load_and_resume => restored,
         () = vm.vmm.wait() => Err(io::Error::other("QEMU exited")),
@@ -216,6 +218,7 @@ impl BackendVm for QemuVm {
 
     fn set_unplugged<'a>(&'a self, nics: &'a BTreeSet<usize>) -> VmFuture<'a, ()> {
         Box::pin(async move {
+            // NIC 0 is the main one. `nics` is the complete set of unplugged NICs, so all others are plugged in.
             for nic in 0..=self.plan.nics.len() {
                 let link = json!({ "name": args::nic_id(nic), "up": !nics.contains(&nic) });
                 self.execute("set_link", link).await?;

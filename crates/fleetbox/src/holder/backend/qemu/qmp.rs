@@ -143,6 +143,7 @@ impl Qmp {
         }
 
         let reply = tokio::time::timeout(REPLY_TIMEOUT, reply_receiver).await;
+        // After a timeout the entry is still there. Without it, a late reply is ignored.
         unpoisoned(&self.replies).by_id.remove(&id);
         match reply {
             Ok(Ok(result)) => result,
@@ -221,6 +222,7 @@ fn dispatch(
     if let Some(name) = message["event"].as_str() {
         log::debug!("QEMU event {name}");
         let vm_event = match name {
+            // QEMU also sends this event when the host ends it, as with SIGTERM. `guest` is false then.
             "SHUTDOWN" if message["data"]["guest"] == true => Some(VmEvent::GuestShutdown),
             "RESET" => Some(VmEvent::Reset),
             _ => None,

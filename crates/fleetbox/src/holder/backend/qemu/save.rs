@@ -178,7 +178,9 @@ impl<'a> SaveAttempt<'a> {
         }
     }
 
-    /// Corrects the clock in the device state, and syncs all of the snapshot's files.
+    /// Syncs all of the snapshot's files. Before that, it marks the KVM clock in the device state as unreliable: the
+    /// receiver never ran the guest, so it has saved a wrong time, and forks must compute theirs from the guest's
+    /// memory.
     async fn make_durable(&self) -> Result<()> {
         let device_state = self.plan.device.clone();
         let mut disk_copies = vec![self.plan.disk.clone()];
@@ -261,6 +263,7 @@ async fn start_receiver(
         _ => None,
     };
 
+    // The receiver never runs the guest, so it needs no console, no gdb stub and no server for a durable disk.
     let mut receiver_plan = BootPlan {
         disks: spare_disks,
         tpm: spare_tpm,
@@ -296,6 +299,7 @@ async fn complete_save(
 ) -> io::Result<SaveOutcome> {
     let SaveAttempt { vm, plan, was_paused, barrier, extra_disks, receiver, .. } = attempt;
     let source = &vm.qmp;
+    // Subscribe before any disk copy begins, so that the event for its end cannot be missed.
     let mut events = source.events();
     let paused_at = migration.finish().await?;
 
@@ -310,7 +314,8 @@ async fn complete_save(
     };
 
     // This process serves the durable disks (those that lose unflushed writes in a power cut), so it copies them
-    // itself. QEMU copies the others, one at a time.
+    // itself. QEMU copies the others one at a time, because all its copies use the same job ID. So only the last one,
+    // the root disk, can outlast the pause. Its copy still shows the disk as it was when the job began.
     let mut durable = vm.durable_disks();
     for ExtraDiskSave { disk, files } in extra_disks {
         if let Some(served) = durable.remove(files.name.as_str()) {
@@ -330,6 +335,7 @@ async fn complete_save(
         }
     }
 
+    // Stay paused until the snapshot's other VMs have got this far, so that all are saved at the same instant.
     if !barrier.wait().await {
         return Err(io::Error::other(
             "another VM that had to be saved at the same instant could not be saved",

@@ -32,6 +32,7 @@ pub(super) fn from_plan(plan: &BootPlan, socket: &Path) -> VzConfiguration {
         cpus: plan.cpus,
         memory_bytes: u64::from(plan.memory_mib) << 20,
         nested: plan.nested_virt,
+        // An empty machine identifier makes the framework generate one.
         identifier: Vec::new(),
         loader,
         disk_url: nbd_url(socket),
@@ -59,6 +60,7 @@ fn nics(plan: &BootPlan) -> Vec<VzNic> {
         // A NIC without a port is on the framework's NAT, where the host can reach it.
         nics.push(VzNic { mac: mac.clone(), port_fd: None, mtu: MTU });
     }
+    // The control NIC comes last, so that the guest numbers the others the same with and without it.
     if plan.control_nic {
         nics.push(on_switch(agent::MAC, None));
     }

@@ -58,6 +58,7 @@ impl VzConnection {
 
 impl Framework for VzConnection {
     async fn call(&self, call: VzCall) -> io::Result<Vec<u8>> {
+        // A save or a restore moves the guest's whole memory, and gets the longest time. A stop gets the shortest.
         let timeout = match call {
             VzCall::Save { .. } | VzCall::Restore { .. } => timeouts::VZ_DISK,
             VzCall::Stop | VzCall::Exit => timeouts::VZ_STOP,
@@ -97,6 +98,8 @@ async fn forward_calls(
             }
         };
 
+        // `Failed` and `Unable` (not supported by this Mac or VM) fail only the call in flight. `GuestStopped` and
+        // `Crashed` are not replies, and can come at any time. After `Crashed` the VMM exits.
         let result = match report {
             VzReport::Done => Ok(Vec::new()),
             VzReport::Created { identifier } => {

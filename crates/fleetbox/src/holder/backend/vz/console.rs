@@ -41,8 +41,8 @@ impl ConsoleCopy {
         Ok((Self { pipe, file, tail: Vec::new() }, guest_end.into_blocking_fd()?))
     }
 
-    /// Copies output until the guest announces a reboot. If the pipe closes first, this never returns. It is cancel
-    /// safe.
+    /// Copies output until the guest announces a reboot. If the pipe closes first, this never returns, since the caller
+    /// takes any return for a reboot. It is cancel safe.
     pub(super) async fn copy_until_reboot(&mut self) {
         let mut bytes = vec![0; PIPE_BYTES];
         while let Ok(count @ 1..) = self.pipe.read(&mut bytes).await {

@@ -83,6 +83,7 @@ impl<F: Framework> VzDriver<F> {
             Err(e) => log::debug!("cannot stop a VM for its reset: {e}"),
             Ok(()) => {}
         }
+        // Keep the machine identifier. The configuration contains none, so the framework would generate a new one.
         let identifier = state.hardware.identifier.clone();
         *state = self.create(VzConfiguration { identifier, ..self.configuration.clone() }).await?;
         self.call(VzCall::Start).await
@@ -121,7 +122,8 @@ impl<F: Framework> VzDriver<F> {
         self.call(VzCall::Balloon { left_bytes }).await
     }
 
-    /// Pauses the VM, and writes its state to a new file. The VM stays paused, even after an error.
+    /// Pauses the VM, and writes its state to a new file. The VM stays paused, even after an error, because the caller
+    /// must copy its disk before the guest runs again.
     pub(super) async fn save(&self, file: &Path) -> io::Result<VzHardware> {
         // A NIC without a port on fleetbox's own switch is on the framework's NAT, and gives the VM a host-routable
         // address.

@@ -118,7 +118,8 @@ fn spawn(plan: &BootPlan, disk: Arc<GuestDisk>, ports: Vec<OwnedFd>) -> io::Resu
 /// reboots, and ends the VMM when its guest shuts down.
 ///
 /// Apple does not document whether a reboot stops the VM, so both behaviours must work. The only sign of a reboot is a
-/// line on the console. A stop that follows such a line is a reboot, and any other stop is a shutdown.
+/// line on the console. A stop that follows such a line is a reboot, and any other stop is a shutdown. Every reboot is
+/// followed by a reset, which starts the VM again whether or not it has stopped.
 async fn supervise(
     mut console: ConsoleCopy,
     mut exited: EndWatch,
@@ -131,6 +132,7 @@ async fn supervise(
         let can_react = reaction.is_empty() && running.strong_count() > 0;
         let is_reboot = tokio::select! {
             reason = exited.wait_for(Option::is_some) => {
+                // Copy the guest's last output to the console file.
                 console.drain();
                 return reason.ok().and_then(|reason| reason.clone()).unwrap_or_default();
             }

@@ -14,6 +14,8 @@ use crate::sys::system::virtualization::VmQueue;
 /// Serves the holder at the other end of `control`. The VM ends when this process does.
 pub(crate) fn run(control: UnixStream) -> ! {
     let Ok(reports) = control.try_clone().map(Mutex::new) else { exit_now(1) };
+    // The framework's queue reports from another thread, so the mutex keeps lines whole. This process has no more work
+    // if the holder is gone, or if the framework has stopped the VM with an error (`Crashed`).
     let report = move |report: VzReport| {
         let sent = writeln!(unpoisoned(&reports), "{}", serde_json::json!(report));
         if sent.is_err() || matches!(report, VzReport::Crashed { .. }) {

@@ -28,6 +28,8 @@ pub(super) async fn save(
     was_paused: bool,
     barrier: &SaveBarrier,
 ) -> Result<SaveOutcome> {
+    // The VMM writes this file itself. Where it has a sandbox, that includes its scratch directory but not the
+    // snapshot's, so the file is moved there afterwards.
     let state_file = vm.plan.scratch.join("state");
     let paused_at = Instant::now();
     let written = write_while_paused(vm, plan, &state_file, barrier).await;
@@ -37,6 +39,7 @@ pub(super) async fn save(
     let written = resumed.and(written);
     let pause_duration = if was_paused { Duration::ZERO } else { paused_at.elapsed() };
 
+    // Syncing a file as large as the guest's memory is slow, so it is left until the guest has resumed.
     let owned_plan = plan.clone();
     let stored = vmm::run_blocking(move || {
         let moved = written
@@ -78,6 +81,7 @@ fn move_into_snapshot(state_file: &Path, hardware_json: &[u8], plan: &SavePlan) 
     nofollow::open_file(&plan.device, flags)?.write_all(hardware_json)?;
     vmm::sync_file(&plan.device)?;
 
+    // The VMM could have put a link to a host file here, which this way of opening refuses.
     nofollow::open_untrusted_file(state_file, OFlags::RDONLY)?.sync_all()?;
     nofollow::rename(state_file, &plan.memory)
 }

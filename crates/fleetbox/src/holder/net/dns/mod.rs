@@ -84,6 +84,7 @@ impl Resolver {
         let Some((name, question)) = single_question(&query) else {
             return error_reply(RCODE::FormatError);
         };
+        // This comes before the policy, which only covers external names. Members must always find each other.
         if let Some(answer) = answer_locally(&query, question, &name, &self.names) {
             return Some(answer);
         }
@@ -91,7 +92,8 @@ impl Resolver {
             return error_reply(RCODE::Refused);
         }
         // A limited policy is an allowlist. The guest's connection will carry only an address, and to match that
-        // against the listed names, this server has to know which addresses it gave out.
+        // against the listed names, this server has to know which addresses it gave out. So it makes the lookup itself
+        // instead of relaying the query.
         if reach.is_limited()
             && let Some(kind) = address_type(question)
         {

@@ -1,7 +1,7 @@
 //! Relays guests' UDP datagrams and pings, through one connected host socket for each pair of endpoints.
 //!
-//! The first packet creates a flow and a request to the holder (the async side of this process), which applies the
-//! egress policy and opens the socket. Packets are queued until it answers. UDP has no close, so flows expire when
+//! The first packet creates a flow and a request to the *service* (`gateway_service`, on another thread), which applies
+//! the egress policy and opens the socket. Packets are queued until it answers. UDP has no close, so flows expire when
 //! idle, and are evicted at the limits.
 //!
 //! A ping is treated as a datagram whose source port is the echo identifier and whose destination port is 0. A lone
@@ -72,18 +72,19 @@ struct DatagramFlow {
     expires_at: Duration,
     /// An error from `send`, kept for `receive` to handle. The socket reports each error only once, to either call.
     send_error: Option<io::Error>,
-    /// Dropping this tells the holder that the flow has ended.
+    /// Dropping this tells the service that the flow has ended.
     guard: Option<oneshot::Sender<()>>,
 }
 
 /// The host side of a flow.
 enum DatagramEnd {
-    /// The datagrams that are waiting for the holder to open a socket.
+    /// The datagrams that are waiting for the service to open a socket.
     Pending(Vec<Vec<u8>>),
     Open(UdpSocket),
     /// The flow was opened from the host, and this socket is connected to the caller's.
     Caller(UdpSocket),
-    /// The policy forbids the destination, or the socket could not be opened.
+    /// The policy forbids the destination, or the socket could not be opened. The flow is kept for a moment, so that a
+    /// stream of datagrams does not cause a request each.
     Refused,
 }
 
@@ -124,7 +125,8 @@ impl Datagrams {
         }
     }
 
-    /// Handles a UDP packet from a guest. Returns a request for the holder if it is a DNS query or starts a flow.
+    /// Handles a UDP packet from a guest. Returns a request for the service if it is a DNS query or starts a flow.
+    /// `is_checked` means that its checksum has already been verified.
     pub(super) fn handle_udp(
         &mut self,
         now: Duration,
@@ -145,7 +147,7 @@ impl Datagrams {
             FlowKey { port: route.port, guest, other: SocketAddr::new(to, packet.dst_port()) };
         let payload = packet.payload();
         if is_name_server(flow.other) {
-            // The holder answers each DNS query directly, so it needs no flow and no id.
+            // The service answers each DNS query directly, so it needs no flow and no id.
             return Some((
                 ReplyAddress { route, flow, id: 0 },
                 GatewayRequestKind::Dns(payload.to_vec()),
@@ -170,6 +172,7 @@ impl Datagrams {
                     waiting.push(payload.to_vec());
                 }
                 DatagramEnd::Open(socket) | DatagramEnd::Caller(socket) => {
+                    // `max` keeps this from shortening the longer lifetime that a reply has given the flow.
                     flow.expires_at = flow.expires_at.max(now + UNANSWERED_TIMEOUT);
                     flow.last_used = now;
                     // A datagram that cannot be sent now is dropped, as on any network.
@@ -204,8 +207,9 @@ impl Datagrams {
         Some((ReplyAddress { route, flow: key, id }, kind))
     }
 
-    /// Evicts the least recently used quarter of a guest's flows, sparing those that a caller opened. Nothing signals
-    /// the end of a flow, and most are a single request and reply.
+    /// Evicts the least recently used quarter of a guest's flows. Nothing signals the end of a flow, and most are a
+    /// single request and reply, so old ones are probably finished. Removing many at once saves a scan for each new
+    /// flow. Flows that a caller opened are spared, because the guest's next datagram could not recreate them.
     fn evict_oldest(&mut self, port: u32) {
         self.first_token_after_eviction.insert(port, self.next_token);
         let candidates = self
@@ -219,7 +223,7 @@ impl Datagrams {
         }
     }
 
-    /// Handles the holder's answer to a request for a socket: sends the queued datagrams, or reports the error.
+    /// Handles the service's answer to a request for a socket: sends the queued datagrams, or reports the error.
     pub(super) fn complete_open(
         &mut self,
         registry: &Registry,
@@ -246,6 +250,8 @@ impl Datagrams {
                 flow.end = DatagramEnd::Open(socket);
                 self.ready.insert(flow.token);
             }
+            // The guest has too many sockets. The flow is removed instead of marked as refused, so that its next
+            // datagram tries again, after an eviction has made room.
             Err(e) if e.kind() == io::ErrorKind::QuotaExceeded => {
                 if let DatagramEnd::Pending(waiting) = &flow.end {
                     for _ in waiting {

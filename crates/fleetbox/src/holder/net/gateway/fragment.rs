@@ -89,6 +89,8 @@ impl Fragments {
         // Stored fragments are disjoint, so if any overlaps this one, the last that starts before `end` does.
         let previous = partial.parts.range(..end).next_back();
         let overlaps = previous.is_some_and(|(at, length)| at + length > part.offset);
+        // A final fragment must not end before data that has already arrived. Once one has fixed the length, there can
+        // be no second one, and no data beyond it.
         let ends_early = !part.more && partial.bytes.len() > end;
         let contradicts_length = partial.length.is_some_and(|length| !part.more || end > length);
         if overlaps || ends_early || contradicts_length {

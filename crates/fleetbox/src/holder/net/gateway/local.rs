@@ -139,6 +139,7 @@ pub(super) fn echo_reply(received: &[u8], guest: SocketAddr) -> Option<&[u8]> {
     let header_bytes = if has_header { usize::from(first & 15) * 4 } else { 0 };
     let message = received.get(header_bytes..)?;
     let [_, reply_type] = if guest.is_ipv4() { ECHO4 } else { ECHO6 };
+    // A header means macOS, where the reply may belong to another ping, so the identifier must be the guest's.
     let is_own = !has_header || message.get(ECHO_IDENT)? == guest.port().to_be_bytes();
     (is_own && message.first() == Some(&reply_type)).then_some(message)
 }
@@ -171,7 +172,8 @@ pub(super) fn send_unreachable(
     reason: Unreachable,
     out: &mut Outbox,
 ) {
-    // The codes are those of RFC 792 and RFC 4443, 3.1.
+    // The codes are those of RFC 792 and RFC 4443, 3.1. The third value is the error's source address. As on a real
+    // network, the destination itself reports a closed port, and a router reports the other errors.
     let (kind, code, gateway) = match (to, reason) {
         (IpAddr::V4(_), Unreachable::Net) => (3, 0, address::GATEWAY.into()),
         (IpAddr::V4(_), Unreachable::Host) => (3, 1, address::GATEWAY.into()),

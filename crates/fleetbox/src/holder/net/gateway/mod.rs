@@ -1,17 +1,18 @@
 //! The guests' default gateway: a userspace NAT that turns their packets into operations on host sockets.
 //!
-//! It runs on the switch's thread, which reads and writes the frames. It requests every outbound socket from the async
-//! side of this process, called the *holder* here, which applies the egress policy (`gateway_service`).
+//! It runs on the thread of the userspace switch, which reads and writes the frames. It requests every outbound socket
+//! from the *service* (`gateway_service`), which runs on another thread and applies the egress policy.
 //!
 //! 1. [`Gateway::handle_frame`] receives a frame. `segment` parses the packet, and `fragment` reassembles it if needed.
 //! 2. `local` answers ARP, neighbour discovery and pings to the gateway itself. TCP goes to `tcp`, which keeps one
 //!    `flow` per connection. UDP and other pings go to `datagrams`.
-//! 3. A DNS query, or the first packet of a flow, produces a [`GatewayRequest`]. The holder's response arrives later,
+//! 3. A DNS query, or the first packet of a flow, produces a [`GatewayRequest`]. The service's response arrives later,
 //!    in [`Gateway::handle_answer`].
 //! 4. [`Gateway::serve`] relays data for the flows that are ready, and runs timers.
 //! 5. Frames for guests collect in an [`Outbox`] (`wire`), which the switch sends.
 //!
-//! A `port: u32` is always a switch port, not a TCP or UDP port. It identifies a guest, except for [`BRIDGE`].
+//! A `port: u32` is always a switch port, not a TCP or UDP port. It identifies a guest. The exception is [`BRIDGE`],
+//! the port that leads to the kernel's bridge if the guests are attached there.
 
 mod datagrams;
 mod flow;
@@ -51,7 +52,7 @@ pub(crate) struct GuestRoute {
     pub gateway: Mac,
 }
 
-/// A request to the holder, which applies the member's egress policy.
+/// A request to the service, which applies the member's egress policy.
 #[derive(Debug)]
 pub(crate) struct GatewayRequest {
     /// The address of the member that owns the ingress port, whatever source address the guest put in the packet.
@@ -63,6 +64,7 @@ pub(crate) struct GatewayRequest {
 /// Identifies the flow that an answer is for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplyAddress {
+    /// The guest's endpoint, and as `other` the destination that it wants to reach.
     pub flow: FlowKey,
     route: GuestRoute,
     /// Distinguishes the flow from a later one between the same endpoints.
@@ -89,7 +91,7 @@ pub(crate) struct GatewayAnswer {
 
 #[derive(Debug)]
 pub(crate) enum GatewayAnswerKind {
-    /// The connection, and a guard. Dropping the guard tells the holder that the flow has ended.
+    /// The connection, and a guard. Dropping the guard tells the service that the flow has ended.
     Stream(io::Result<(std::net::TcpStream, oneshot::Sender<()>)>),
     /// The UDP or ping socket, and its guard. `QuotaExceeded` means that the guest has too many sockets.
     Datagrams(io::Result<(std::net::UdpSocket, oneshot::Sender<()>)>),
@@ -100,9 +102,12 @@ pub(crate) enum GatewayAnswerKind {
 
 /// How a host socket's error is reported to the guest.
 enum Refusal {
-    /// No reply, so the guest retries or times out.
+    /// No reply, so the guest retries or times out. This is for a destination that was silent too, and for a guest that
+    /// has too many sockets at the moment.
     Silence,
+    /// An ICMP error, as from a router.
     Unreachable(Unreachable),
+    /// The answer of a closed port. This covers all other errors, including a refusal by the policy.
     Reset,
 }
 
@@ -189,6 +194,7 @@ impl Gateway {
             local::answer_solicitation(self.link, route, &ip_payload, out);
             return;
         }
+        // `part` is set if the packet is an IP fragment.
         let is_whole = ip_payload.part.is_none();
         let reassembled;
         if let Some(part) = ip_payload.part {
@@ -216,6 +222,7 @@ impl Gateway {
             out.count_drop(port);
             match rejected.into_inner().kind {
                 GatewayRequestKind::Stream => {
+                    // A timeout maps to `Refusal::Silence`, which removes the connection and sends the guest nothing.
                     let silence = Err(io::ErrorKind::TimedOut.into());
                     self.connections.complete_connect(&self.registry, &reply_to, silence, out);
                 }
@@ -255,7 +262,7 @@ impl Gateway {
         self.datagrams.forward(now, route, flow, ip_payload, ip_payload.payload, out)
     }
 
-    /// Applies the holder's answer to an earlier request.
+    /// Applies the service's answer to an earlier request.
     pub(crate) fn handle_answer(&mut self, now: Duration, answer: GatewayAnswer, out: &mut Outbox) {
         let GatewayAnswer { reply_to, outcome } = answer;
         match outcome {
@@ -333,8 +340,8 @@ impl Gateway {
         connections.into_iter().chain(datagrams).min()
     }
 
-    /// Sets the ports that have a link fault. Their TCP connections use congestion control, which would only slow down a
-    /// healthy link.
+    /// Sets the ports that have a link fault. Their TCP connections use congestion control, which would only slow down
+    /// a healthy link.
     pub(crate) fn set_impaired(&mut self, ports: BTreeSet<u32>) {
         self.connections.set_impaired(ports);
     }
@@ -355,7 +362,7 @@ fn instant(now: Duration) -> Instant {
     Instant::from_micros(i64::try_from(now.as_micros()).unwrap_or(i64::MAX))
 }
 
-/// Fuzzes frames that two guests send to the gateway, with the holder's answers in between.
+/// Fuzzes frames that two guests send to the gateway, with the service's answers in between.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MTU: usize = 1500;
@@ -368,7 +375,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     let mut out = Outbox::default();
     let mut now = Duration::ZERO;
     // Each frame follows its length and a control byte. Bit 0 of that byte selects the port, bit 1 skips the checksum,
-    // bits 2 and 3 advance the clock, and the rest select the holder's answer.
+    // bits 2 and 3 advance the clock, and the rest select the service's answer.
     while let Some(([high, low, control], more)) = rest.split_first_chunk::<3>() {
         let length = usize::from(u16::from_be_bytes([high & 7, *low]));
         let (frame, more) = more.split_at(more.len().min(length));
@@ -386,6 +393,7 @@ pub(crate) fn fuzz(data: &[u8]) {
             let longest = frame.header.segment_bytes().unwrap_or(frame.bytes.len());
             assert!(longest <= ETHERNET_BYTES + MTU);
         }
+        // This counts the frames that splitting large ones would add. The switch resets it when it sends them.
         out.extra_frames = 0;
         rest = more;
     }

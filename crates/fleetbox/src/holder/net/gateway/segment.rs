@@ -68,6 +68,7 @@ impl<'a> IpPayload<'a> {
     }
 
     /// Rebuilds the part of the packet that an ICMP error quotes: the IP header and eight payload bytes (RFC 792).
+    /// Those bytes contain the ports, by which the guest finds the socket that the error is for.
     pub(super) fn quote(&self) -> Vec<u8> {
         let ip =
             IpRepr::new(self.from.into(), self.to.into(), self.protocol, self.payload.len(), 1);
@@ -133,6 +134,8 @@ impl<'a> Segment<'a> {
     /// Answers with a reset, as a host without such a connection does (RFC 9293, 3.10.7.1).
     pub(super) fn refuse(&self, route: GuestRoute, link: GatewayLink, out: &mut Outbox) {
         let Ok(header) = TcpPacket::new_checked(self.ip_payload.payload) else { return };
+        // The guest ignores a reset that does not fit its connection. So use the sequence number that it expects next
+        // or, if its segment does not tell, acknowledge that segment.
         let (seq_number, ack_number) = if header.ack() {
             (header.ack_number(), None)
         } else {

@@ -1,8 +1,9 @@
 //! The gateway's TCP connection table. It matches segments to connections, and schedules their I/O and timers.
 //!
-//! A guest's SYN creates a [`Flow`] and a request to the holder (the async side of this process), which applies the
-//! egress policy and connects to the destination. Segments, socket events and timers put a connection in its port's
-//! ready queue, and [`Connections::serve`] works through those queues, so idle connections are never visited.
+//! A guest's SYN creates a [`Flow`] and a request to the *service* (`gateway_service`, on another thread), which
+//! applies the egress policy and connects to the destination. Segments, socket events and timers put a connection in
+//! its port's ready queue, and [`Connections::serve`] works through those queues, so idle connections are never
+//! visited.
 //!
 //! A `port: u32` is not a TCP port, but the switch port that identifies a guest.
 
@@ -32,6 +33,7 @@ const FINAL_ACK_WAIT: Duration = Duration::from_secs(1);
 pub(crate) struct FlowKey {
     pub port: u32,
     pub guest: SocketAddr,
+    /// The far end: the destination of a flow that the guest opened, or the host's source address for one to the guest.
     pub other: SocketAddr,
 }
 
@@ -45,7 +47,8 @@ impl FlowKey {
 /// The connection limits, in total and per guest. Further SYNs are dropped, as by a router whose table is full.
 const FLOWS_MAX: usize = 16_384;
 const FLOWS_PER_GUEST_MAX: usize = 4096;
-/// How many connections of one guest have large buffers.
+/// How many connections of one guest have large buffers. Further ones get small buffers, which bounds the memory that a
+/// guest can occupy.
 const LARGE_FLOWS_PER_GUEST_MAX: usize = 32;
 
 /// How many connections one guest has.
@@ -86,7 +89,7 @@ struct TcpEntry {
     due: Option<Instant>,
     /// Reports the outcome of the handshake, if the host opened the connection.
     opened: Option<oneshot::Sender<io::Result<()>>>,
-    /// Dropping this tells the holder that the connection has ended.
+    /// Dropping this tells the service that the connection has ended.
     guard: Option<oneshot::Sender<()>>,
     /// The start of the guest's SYN, to quote in an ICMP error.
     quote: Vec<u8>,
@@ -116,7 +119,7 @@ impl Connections {
         }
     }
 
-    /// Handles a segment from a guest. For a new connection it returns a request for the holder, whose answer goes to
+    /// Handles a segment from a guest. For a new connection it returns a request for the service, whose answer goes to
     /// [`Connections::complete_connect`].
     pub(super) fn handle_segment(
         &mut self,
@@ -159,6 +162,7 @@ impl Connections {
         let connection = self.flows.get_mut(&key)?;
         let mut device = FlowDevice { packet: Some(segment.packet), route, link: self.link, out };
         connection.flow.handle_packet(&mut self.stack, now, &mut device);
+        // This lets the flow tell a slow reader from a stalled link, which needs congestion control.
         connection.flow.note_window(now, segment.window_open);
         // If smoltcp rejected the SYN, there is no reason to connect to the destination.
         if request.is_some() && connection.flow.state() == FlowState::Closed {
@@ -169,7 +173,7 @@ impl Connections {
         request
     }
 
-    /// Accepts or refuses a guest's pending connection, according to the outcome of the holder's connection attempt.
+    /// Accepts or refuses a guest's pending connection, according to the outcome of the service's connection attempt.
     pub(super) fn complete_connect(
         &mut self,
         registry: &Registry,
@@ -336,6 +340,7 @@ impl Connections {
             // The side that opened the connection has given up.
             return self.remove(key);
         }
+        // Tell a host that opened the connection how the handshake ended. `Closed` means that it failed.
         if state != FlowState::Opening
             && let Some(opened) = connection.opened.take()
         {

@@ -40,7 +40,7 @@ pub(crate) struct OutgoingFrame {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub frames: Vec<OutgoingFrame>,
-    /// How many more frames there will be once the switch has split the large ones.
+    /// How many more frames there will be once the switch has split the large ones. They count towards [`BURST`].
     pub extra_frames: usize,
     /// The ports that have a backlog. If [`BRIDGE`] is among them, all guests are blocked.
     pub full: BTreeSet<u32>,
@@ -50,7 +50,8 @@ pub(crate) struct Outbox {
     pub dropped: BTreeMap<u32, u64>,
 }
 
-/// The number of the port to the kernel bridge. No guest's port has this number.
+/// The number of the port to the kernel bridge. If there is such a bridge, the frames for all guests leave through this
+/// port. No guest's port has this number.
 pub(crate) const BRIDGE: u32 = 0;
 
 impl Outbox {
@@ -197,6 +198,7 @@ impl TxToken for TransmitToken<'_> {
             if !self.is_bridge {
                 match frame.header.segment_bytes() {
                     Some(segment_bytes) => self.out.extra_frames += len / segment_bytes,
+                    // `take` leaves an empty header, which tells the switch that no work is left.
                     None => std::mem::take(&mut frame.header).fill_checksum(&mut frame.bytes),
                 }
             }

@@ -17,7 +17,8 @@ pub(crate) enum FrameDirection {
 /// The other end of a guest's traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Peer {
-    /// The host or the gateway itself: SSH, sockets, file copies and DNS. Link faults never affect this traffic.
+    /// The host or the gateway itself: SSH, sockets, file copies and DNS. Link faults never affect this traffic, so
+    /// that a test keeps control of its guests.
     Host,
     /// An address outside the cluster, reached through the gateway.
     World,
@@ -77,8 +78,8 @@ pub(crate) fn peer(frame: &[u8], direction: FrameDirection) -> Peer {
     if other == HOST_MAC {
         return Peer::Host;
     }
-    // On the kernel network, the source filter has already replaced the gateway's MAC address with a *door*: an address
-    // that encodes the sending member.
+    // On the kernel network, the anti-spoofing rules have already replaced the gateway's MAC address with a *door*: an
+    // address of the gateway that encodes the sending member.
     if other != GATEWAY_MAC && address::behind_door(other).is_none() {
         return Peer::Member(other);
     }
@@ -118,11 +119,13 @@ pub(crate) fn unicast_host_request(frame: &mut [u8]) {
 }
 
 impl SourceAddresses {
-    /// Whether this member may send `frame`. This is the userspace equivalent of the kernel network's source filter.
+    /// Whether this member may send `frame`. This is the userspace equivalent of the kernel network's anti-spoofing
+    /// rules (`source_filter`). Egress policies and faults rely on a frame's source being genuine.
     ///
     /// It checks the source MAC address, the source addresses in IPv4, IPv6 and ARP, and the target of a neighbour
-    /// advertisement, even behind one VLAN tag. It rejects router advertisements, redirects, frames with two tags, and
-    /// destinations that identify a member to the gateway ([`address::door`]).
+    /// advertisement, even behind one VLAN tag. It rejects router advertisements and redirects, which could divert
+    /// another member's traffic even with a genuine source. It also rejects a *door* ([`address::door`]) as the
+    /// destination, since the gateway would take the frame to come from the member that the door encodes.
     pub(crate) fn may_send(self, frame: &[u8]) -> bool {
         let kind = |at: usize| -> [u8; 2] {
             frame.get(at..at + 2).and_then(|kind| kind.try_into().ok()).unwrap_or_default()

@@ -139,6 +139,7 @@ impl DelayQueue {
     /// Reschedules a stage's held frames to depart right behind the frame that overtakes them at time `at`. Reinserting
     /// them gives them higher sequence numbers than that frame.
     fn release_held(&mut self, stage: u64, direction: FrameDirection, at: Duration) {
+        // Frames of other stages or of the opposite direction are not on this frame's path, so they stay held.
         let is_overtaken = |due: &Due| {
             self.frames
                 .get(due)

@@ -29,6 +29,7 @@ pub(crate) struct LinkStageConfig {
 impl LinkStageConfig {
     pub(super) fn applies(&self, direction: FrameDirection, peer: Peer) -> bool {
         match (self.from, peer) {
+            // The test must keep its access to the guest, and a fault between two members spares outside traffic.
             (_, Peer::Host) | (Some(_), Peer::World) => false,
             (None, _) => match self.impairment.direction {
                 None => true,
@@ -94,6 +95,8 @@ impl LinkStage {
         let bytes = frame.len();
         let config = &self.config;
         let state = &mut self.directions[direction as usize];
+        // Every frame takes a number, even one that is dropped below. Otherwise the next frame would repeat its
+        // choices.
         let number = state.frames;
         state.frames += 1;
         let random = |choice| random_unit(config.seed, direction, number, choice);
@@ -118,6 +121,7 @@ impl LinkStage {
         let held = random(RandomStream::Reorder) < config.impairment.reorder;
         let jitter_factor = 2.0 * random(RandomStream::Jitter) - 1.0;
         let first = schedule(&config.impairment, state, bytes, now, jitter_factor, held);
+        // A duplicate is scheduled separately, because it takes bandwidth too, and may not fit in the backlog.
         if first.is_some() && random(RandomStream::Duplicate) < config.impairment.duplicate {
             return [first, schedule(&config.impairment, state, bytes, now, jitter_factor, held)];
         }

@@ -101,7 +101,7 @@ impl NetLab {
     }
 }
 
-/// Registers the member as the sender at port `number`.
+/// Registers the member as the sender at port `number`. With `open: false`, frames from other addresses are dropped.
 async fn admit(network: &Network, number: u32, member: &address::MemberAddress) -> io::Result<()> {
     let mac = address::mac(&member.mac).ok_or(io::ErrorKind::InvalidData)?;
     let port = Port { tap: number, mac, address: member.address, open: false };
@@ -124,6 +124,8 @@ async fn create_guest(
     });
     let created = created.join().map_err(|_| io::Error::other("the guest's thread died"))?;
     let (tap, namespace) = created?;
+    // The switch reads frames from a descriptor, which the tap provides. The kernel's bridge needs an interface in its
+    // own namespace instead, so it gets one end of a veth pair.
     match tap {
         Some(tap) => network.attach(number, tap)?,
         None => network.attach_namespace(number, namespace.try_clone()?, INTERFACE).await?,

@@ -30,6 +30,7 @@ impl KernelNetwork {
     pub(crate) async fn connect_local(&self, name: &str) -> io::Result<UnixStream> {
         let address = SocketAddrUnix::new_abstract_name(name.as_bytes())?;
         let connected = self.run(move |_| {
+            // The connection is made on the thread that lives in the namespace, which a full backlog must not block.
             let stream = socket(SocketFlags::NONBLOCK)?;
             rustix::net::connect(&stream, &address)?;
             Ok(stream)

@@ -52,6 +52,7 @@ pub(crate) enum Cut {
 
 /// Creates the table with empty sets.
 pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
+    // The number is an upper bound on the messages in the batch.
     let mut batch = begin(netlink, 16)?;
     TABLE.create(&mut batch);
     for set in [CUT, ISOLATED] {
@@ -69,7 +70,8 @@ pub(super) fn create(netlink: &mut NetlinkSocket) -> io::Result<()> {
     TABLE.add_rule(&mut batch, FORWARD.name, |rule| {
         rule.meta(MetaKeys::Iifname, FIRST).meta(MetaKeys::Oifname, SECOND).in_set(CUT).drop()
     });
-    // The gateway is exempt, because it enforces isolation through the member's egress rules.
+    // One rule drops what an isolated port sends, and the other what it would receive. The gateway is exempt, because
+    // it enforces isolation through the member's egress rules.
     for (key, other) in
         [(MetaKeys::Iifname, MetaKeys::Oifname), (MetaKeys::Oifname, MetaKeys::Iifname)]
     {

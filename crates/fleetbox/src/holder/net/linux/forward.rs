@@ -38,7 +38,8 @@ pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()
     let Err(e) = create(netlink, link) else { return Ok(()) };
     log::warn!("no nftables for routed packets, so routing is turned off: {e}");
     for setting in SETTINGS {
-        // Sysctls are often read-only in a container, so only write one if it has to change.
+        // Sysctls are often read-only in a container, so only write one if it has to change. A kernel without IPv6
+        // lacks the second one.
         let value = absent_is_none(std::fs::read_to_string(setting))?;
         if value.is_some_and(|value| value.trim() != "0") {
             std::fs::write(setting, "0")?;
@@ -47,14 +48,15 @@ pub(super) fn restrict(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()
     Ok(())
 }
 
-/// Enables forwarding for the connections that [`restrict`] allows. Fails if the kernel cannot restrict it to them.
+/// Enables forwarding for the connections that [`restrict`] allows. Unlike that function it has no fallback, and fails
+/// without the rules, because unrestricted forwarding would let guests bypass partitions.
 pub(super) fn allow(netlink: &mut NetlinkSocket, link: &str) -> io::Result<()> {
     // `restrict` succeeds even if it cannot install the rules, so install them again. Duplicates are harmless.
     create(netlink, link)?;
     turn_on()
 }
 
-/// Enables IPv4 forwarding.
+/// Enables IPv4 forwarding. The route from the host has no IPv6.
 pub(super) fn turn_on() -> io::Result<()> {
     std::fs::write(SETTINGS[0], "1")
 }

@@ -70,6 +70,7 @@ impl KernelNetwork {
         // This does not run on the network thread, so the current namespace is the host's.
         let host_namespace = File::open("/proc/thread-self/ns/net")?;
         let used_networks = self.run_in_host_namespace(&host_namespace, link::networks).await?;
+        // `first` is a hash of the cluster's directory, so a cluster usually gets the same subnet at every start.
         for subnet in address::host_subnets(first) {
             if used_networks.iter().any(|(address, length)| subnet.overlaps(*address, *length)) {
                 continue;

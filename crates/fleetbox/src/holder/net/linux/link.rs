@@ -41,6 +41,7 @@ pub(super) fn counts(netlink: &mut NetlinkSocket, name: &str) -> io::Result<Port
             sent: stats.rx_packets,
             received: stats.tx_packets,
             lost: stats.tx_dropped,
+            // Only the gateway knows how many packets it dropped, and the caller fills that in.
             dropped: 0,
         })
     })
@@ -190,7 +191,8 @@ pub(super) fn shorten_arp_interval(netlink: &mut NetlinkSocket, index: u32) -> i
     Ok(netlink.request(&request)?.recv_ack()?)
 }
 
-/// Adds a veth. One end gets the name, and the other end gets the alias. Returns the other end's index.
+/// Adds a veth, and returns the index of its peer end. The first end gets the name. The peer gets the alias, by which
+/// [`names_by_alias_prefix`] finds it after it has been renamed and moved to another namespace.
 pub(super) fn add_veth(netlink: &mut NetlinkSocket, name: &str, alias: &str) -> io::Result<u32> {
     let alias = CString::new(alias)?;
     let veth = |link: LinkAttributes<'_>| drop(link.nested_linkinfo().push_kind(c"veth"));
@@ -230,7 +232,8 @@ pub(super) fn names_by_alias_prefix(
     Ok(names)
 }
 
-/// Lists the IPv4 networks that have an address or a non-default route here, as `(address, prefix length)`.
+/// Lists the IPv4 networks that have an address or a non-default route here, as `(address, prefix length)`. The caller
+/// looks for an unused subnet, and a default route would overlap them all.
 pub(super) fn networks(netlink: &mut NetlinkSocket) -> io::Result<Vec<(Ipv4Addr, u8)>> {
     let mut networks = Vec::new();
     let header = Ifaddrmsg { ifa_family: libc::AF_INET as u8, ..Ifaddrmsg::default() };

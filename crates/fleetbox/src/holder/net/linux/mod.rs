@@ -77,7 +77,7 @@ pub(crate) fn is_usable() -> bool {
 pub(crate) struct KernelNetwork {
     thread: NamespaceThread,
     filter: FilterSupport,
-    /// The registered taps that accept any source address.
+    /// The taps whose guests may send from any source address (`allow_foreign_senders`).
     open_taps: Arc<Mutex<BTreeSet<u32>>>,
 }
 
@@ -123,6 +123,8 @@ impl KernelNetwork {
 
     /// Creates a tap that is up but detached from the bridge. Until [`KernelNetwork::join`], its guest only receives
     /// the frames of an [`IdentityChannel`](crate::holder::net::IdentityChannel). The host kernel sends nothing on it.
+    /// A VM restored from a snapshot starts this way, because it has the saved VM's addresses until that channel gives
+    /// it its own.
     pub(crate) async fn detached_tap(&self, number: u32) -> Result<OwnedFd> {
         self.run(move |netlink| {
             let name = address::tap_name(number);
@@ -178,6 +180,8 @@ impl KernelNetwork {
 
 /// Configures a new namespace. Returns the gateway's tap, and how much of the source filter could be installed.
 fn set_up(netlink: &mut NetlinkSocket) -> Result<(OwnedFd, FilterSupport)> {
+    // This failure is fatal, because a guest could bypass a partition through a namespace that routes. `restrict` needs
+    // no nftables to prevent that. The later nftables steps are optional, so that such kernels still work.
     forward::restrict(netlink, host::INNER)
         .map_err(|e| failed("disable packet routing between guests", e))?;
     let bridge_up = |netlink: &mut NetlinkSocket| -> io::Result<()> {
@@ -224,6 +228,7 @@ fn gateway_port(netlink: &mut NetlinkSocket) -> io::Result<OwnedFd> {
     // Keep the kernel from sending its own frames to the gateway.
     link::silence_ipv6(netlink, index);
     link::enslave_up(netlink, index, bridge)?;
+    // A bridge floods frames for an address that it has not learned, which would show them to the other members.
     link::add_fdb_entry(netlink, index, address::GATEWAY_MAC)?;
     Ok(tap)
 }

@@ -1,4 +1,6 @@
-//! A thread that lives in a network namespace of its own, and runs jobs there for the other threads of this process.
+//! A thread that lives in a network namespace of its own, and runs jobs there for the other threads of this process. On
+//! Linux, each thread has its own network namespace, and a socket or tap stays in the one where it was created. So the
+//! other threads can use what this one creates, while they remain on the host's network.
 
 use std::net::SocketAddr;
 use std::sync::mpsc;

@@ -1,6 +1,12 @@
-//! Operations on a member's bridge port: attaching its tap directly or through a relay, updating its filter and cut
-//! rules, and opening packet sockets on it. A *relay* is a thread that copies a member's frames in order to apply link
-//! faults (see `relay`).
+//! Operations on a member's bridge port: attaching its tap directly or through a relay, registering it with the source
+//! filter, cutting it off from other members for a partition, and opening packet sockets on it. A *relay* is a thread
+//! that copies a member's frames in order to apply link faults (see `relay`).
+//!
+//! The *source filter* is a set of nftables rules with two jobs. It drops frames with spoofed source addresses, except
+//! from an *open* port, whose guest may use any (`allow_foreign_senders`, for tests of routers and the like). It also
+//! tells the gateway who sent a frame. The gateway applies each member's own egress policy, but gets all frames through
+//! one tap. So the filter readdresses a frame for the gateway to its sender's *door*, a MAC address that encodes the
+//! member.
 //!
 //! ```text
 //! guest ─ fbtapN ─ br0                                    (no link fault)
@@ -42,6 +48,7 @@ pub(super) fn identity_socket(
     tap: &str,
 ) -> io::Result<IdentitySocket> {
     Ok(IdentitySocket {
+        // Only the userspace switch has an end of its own to close when this socket is dropped.
         guard: None,
         socket: packet::open_for_ethertype(ETHERTYPE)?,
         send: |socket, tap, payload| packet::send_to_all(socket, tap, ETHERTYPE, payload),
@@ -68,8 +75,7 @@ impl FrameSource for PacketSocket {
             let is_gone = e.raw_os_error() == Some(libc::ENODEV);
             if is_gone { io::ErrorKind::NetworkDown.into() } else { e }
         })?;
-        // The source filter readdresses frames for the gateway to a *door*, a MAC address that encodes their sender.
-        // Show the address that the guest used.
+        // The source filter has readdressed frames for the gateway to a door. Show the address that the guest used.
         if let Some(to) = buffer.first_chunk_mut()
             && address::behind_door(*to).is_some()
         {
@@ -91,6 +97,7 @@ impl KernelNetwork {
             let [middle, inner, outer] = address::relay_names(number);
             let guest = tun::plain_tap(&inner)?;
             let bridge_side = tun::plain_tap(&outer)?;
+            // A silent bridge has no addresses and ignores ARP, so the guest does not notice it.
             let middle = link::add_silent_bridge(netlink, &middle)?;
             for (tap, master) in [(inner, middle), (outer, bridge(netlink, number)?)] {
                 let tap = link::index(netlink, &tap)?;
@@ -142,7 +149,7 @@ impl KernelNetwork {
         if self.needs_relay(number) { Ok(()) } else { self.leave_relay(number).await }
     }
 
-    /// Whether the kernel checks the source addresses at each port. If not, each port needs a relay that does.
+    /// Whether the kernel filters frames by source address. If not, each port needs a relay that does.
     pub(crate) fn filters(&self) -> bool {
         self.filter != FilterSupport::Missing
     }
@@ -151,8 +158,8 @@ impl KernelNetwork {
     pub(super) fn needs_relay(&self, number: u32) -> bool {
         match self.filter {
             FilterSupport::Full => false,
-            // The kernel cannot label frames with their sender, so the gateway goes by their source address. An open
-            // tap may use any address, so a relay must label its frames.
+            // The kernel checks source addresses but cannot write doors, so the gateway goes by a frame's source
+            // address. That proves nothing for an open port, so a relay must write the door for it.
             FilterSupport::NoRewrite => {
                 has_gateway(number) && unpoisoned(&self.open_taps).contains(&number)
             }
@@ -162,20 +169,22 @@ impl KernelNetwork {
 
     /// Registers a port with the source filter before its tap is created, or unregisters it after the tap is gone.
     pub(crate) async fn change_port(&self, change: PortChange, port: Port) -> io::Result<()> {
+        // Without a kernel filter there is nothing to register. The port's relay gets the addresses when it starts.
         if !self.filters() {
             return Ok(());
         }
         let open_taps = Arc::clone(&self.open_taps);
         self.run(move |netlink| {
             source_filter::change(netlink, change, port)?;
+            // Remember the open ports for `needs_relay`.
             if change == PortChange::Add && port.open {
                 unpoisoned(&open_taps).insert(port.tap);
             } else {
                 unpoisoned(&open_taps).remove(&port.tap);
             }
             if change == PortChange::Add && has_gateway(port.tap) {
-                // The source filter readdresses this member's frames to the gateway, so the bridge needs an entry for
-                // that MAC address. The member's next boot uses the same address, so the entry is never removed.
+                // No frame ever comes from a door, so the bridge cannot learn that it leads to the gateway, and would
+                // flood this member's frames. The member's next boot uses the same door, so the entry is never removed.
                 let gateway = link::index(netlink, GATEWAY_TAP)?;
                 link::add_fdb_entry(netlink, gateway, address::door(port.address))?;
             }
@@ -234,6 +243,8 @@ impl KernelNetwork {
         self.run(cut::create).await
     }
 
+    /// Adds or removes cuts. A cut drops the frames from one port to another, or between one port and all other
+    /// members.
     pub(crate) async fn change_cuts(&self, change: PortChange, cuts: Vec<Cut>) -> io::Result<()> {
         self.run(move |netlink| cut::change(netlink, change, &cuts)).await
     }

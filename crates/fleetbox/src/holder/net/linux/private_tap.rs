@@ -37,6 +37,7 @@ fn set_up(netlink: &mut NetlinkSocket) -> io::Result<OwnedFd> {
     let tap = tun::tap(NAME)?;
     let index = link::index(netlink, NAME)?;
     link::silence_ipv6(netlink, index);
+    // Every control NIC's link can use the same addresses, because each is alone in its namespace.
     link::add_address(netlink, index, address::HOST.into(), address::PREFIX_LENGTH)?;
     link::up(netlink, index)?;
     // The kernel reports an unanswered ARP request through the loopback interface.
@@ -50,6 +51,7 @@ impl PrivateTap {
         self.thread.connect(to).await
     }
 
+    /// Opens the raw socket over which a VM that was restored from a snapshot gets its own name and addresses.
     pub(crate) async fn identity_socket(&self) -> io::Result<IdentitySocket> {
         self.thread.run(|netlink| port::identity_socket(netlink, NAME)).await
     }

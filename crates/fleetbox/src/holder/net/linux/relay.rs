@@ -37,10 +37,12 @@ pub(crate) struct Taps {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SenderDuty {
     Nothing,
-    /// Drop the guest's frames that have other source addresses.
+    /// Drop the guest's frames that have other source addresses. The gateway can then identify the member by a frame's
+    /// source, so this needs no `Name` as well.
     Check(SourceAddresses),
-    /// Encode this member in the destination MAC address of the guest's frames to the gateway (`address::door`). All
-    /// members share the gateway's tap, so this tells it who sent a frame.
+    /// Encode this member in the destination MAC address of the guest's frames to the gateway (`address::door`). This
+    /// is for a guest that may use any source address. All members share the gateway's tap, and the gateway must know
+    /// who sent a frame to apply the right egress policy.
     Name(Ipv4Addr),
 }
 
@@ -87,6 +89,7 @@ impl Relay {
 
     /// Removes all stages and delivers the queued frames immediately.
     pub(crate) fn flush(&self) {
+        // Without stages, a queued frame cannot be dropped by a later one, and no new frame is queued.
         self.set(Vec::new());
         self.send_and_wait(RelayCommand::Flush);
     }

@@ -83,7 +83,8 @@ struct StreamRelay<'a, R, W> {
     memory: MemoryFile<'a>,
     /// The section ID that the stream uses for RAM, once that section has started.
     ram_section: Option<[u8; 4]>,
-    /// Whether the current RAM block is the guest's main memory, as opposed to a ROM.
+    /// Whether the current RAM block is the guest's main memory, as opposed to a ROM. The memory file contains only
+    /// main memory, so the pages of other blocks must go to the receiver.
     is_main_memory: bool,
     /// For each page of main memory, whether a version of it has gone to the receiver.
     is_forwarded: Vec<bool>,
@@ -106,6 +107,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
             }
             [SECTION_START] => {
                 let id = self.forward_array()?;
+                // A section does not state its length, so parsing cannot continue past one of another kind.
                 if self.forward_name()? != b"ram" {
                     return Ok(false);
                 }

@@ -259,12 +259,14 @@ impl Flow {
         let HostEnd::Open(host) = &mut self.host else { return false };
         let socket: &mut Socket<'static> = self.sockets.get_mut(self.handle);
         match socket.state() {
+            // The handshake is not complete. Until it is, the host's data waits in its socket.
             State::Listen | State::SynSent | State::SynReceived => return false,
             State::Closed
                 if !host.guest_finished
                     && receive_error(socket) == Some(RecvError::InvalidState) =>
             {
-                // Closed without a FIN: the guest sent a reset or timed out. Dropping the stream resets the peer.
+                // Closed without a FIN: the guest sent a reset or timed out. smoltcp gives the same error after
+                // TIME-WAIT, so `guest_finished` rules out an orderly close. Dropping the stream resets the peer.
                 self.host = HostEnd::Gone;
                 return true;
             }

@@ -1,8 +1,9 @@
 //! Applies a [`NetworkFaultConfig`] to the kernel network.
 //!
 //! The configuration describes the combined effect of all faults. [`KernelFaults`] compares it with what is installed,
-//! and applies the difference: cuts and isolation become nftables set elements (`cut`), and each impaired link gets a
-//! relay thread (`relay`). If the kernel has no nftables for bridges, relays also implement cuts and source checks.
+//! and applies the difference. *Cuts*, which block one direction between two members, and isolation become nftables set
+//! elements (`cut`). Each impaired link gets a *relay*, a thread that passes the member's frames through one *stage*
+//! per fault (`relay`). If the kernel has no nftables for bridges, relays also implement cuts and anti-spoofing checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,7 +46,9 @@ impl KernelFaults {
         if cuts && !kernel_cuts {
             emulate_cuts_with_loss(config, &mut links);
         }
-        // Where the kernel cannot check or label a tap's frames, a relay does, even with no fault to apply.
+        // Where the kernel cannot check a tap's source addresses, or tell the gateway which member sent a frame, a
+        // relay does, even with no fault to apply. A booting member's tap may not exist yet, and is left to a later
+        // call.
         let existing = config.senders.keys().filter(|tap| !config.booting.contains(tap));
         for tap in existing.filter(|tap| self.network.needs_relay(**tap)) {
             links.entry(*tap).or_default();
