@@ -27,7 +27,8 @@ use crate::model::timeline::TimelineEvent;
 use crate::sys::{fd, system};
 
 /// Carries out a request, and for a lasting one only returns when it is over. Returns the final reply and the socket to
-/// attach to it, or `None` if the connection should be closed without another reply.
+/// attach to it, or `None` if the connection should be closed without another reply. Most lasting requests get a final
+/// reply, for a caller that has only shut down its sending side and waits for the result.
 pub(super) async fn answer(
     request: Request,
     frames: &mut Frames,
@@ -69,10 +70,12 @@ pub(super) async fn answer(
             let outage_state = state.begin_outage(&vm, outage).await?;
             serve_outages(frames, state, vec![(vm, outage_state)]).await?;
         }
+        // Unless the cut `lasts`, there are no outages to end, and the VMs stay off after the caller hangs up.
         Request::PowerCut { vms, seed, lasts } => {
             let outages = state.cut_power(&vms, seed, lasts).await?;
             serve_outages(frames, state, outages).await?;
         }
+        // The next three requests concern *durable* disks, which lose their unflushed writes in a power cut.
         Request::StallFlush { vms, aim } => {
             serve_flush_stall(frames, state, &vms, aim).await?;
             return Ok(None);

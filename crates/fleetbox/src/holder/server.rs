@@ -46,6 +46,8 @@ pub(super) async fn serve(
     let internal = |e| Error::new(ErrorKind::Internal, "cannot start serving requests").source(e);
 
     let names = MemberAddresses::default();
+    // Outbound connections, forwarded connections and DNS queries each get a share of the descriptors, so that none of
+    // them can use up the others'.
     let budgets = Budgets::of(descriptor_limit());
     let incoming = budgets.incoming.clone();
     let state = HolderState::new(dir.clone(), label, network, names.clone(), incoming, timeline);
@@ -88,6 +90,7 @@ pub(super) async fn serve(
     drop(listener);
     drop(nofollow::remove_file(&dir.socket()));
     state.kill_all().await;
+    // Remove the interface through which the host routes to the members, if there is one.
     state.leave_host().await;
     state.note(None, TimelineEvent::HolderEnded);
     tokio::time::sleep(EXIT_DELAY).await;

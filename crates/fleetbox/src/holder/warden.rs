@@ -52,6 +52,7 @@ impl HolderConfig {
         match parse_envelope(&message)?.request {
             Request::Open { dir, network } => {
                 let dir = ClusterPaths::at(dir);
+                // The pid keeps a slow warden from removing the interfaces of the cluster's next holder.
                 let label = format!("{}{}", dir.link_label(), std::process::id());
                 Ok(Self { dir, network, label, started, caller })
             }
@@ -91,7 +92,8 @@ pub(super) enum StartOutcome {
 
 /// Starts the holder. If it does so by forking, it returns in both processes.
 pub(super) fn start_holder(config: HolderConfig, control: &UnixStream) -> Result<StartOutcome> {
-    // The userspace switch works without namespaces. The kernel network does not, so it goes on to fail below with an
+    // Namespaces are used wherever they work, since the kernel then kills a dead holder's VMMs without the warden's
+    // help. The userspace switch can do without them. The kernel network cannot, so it goes on to fail below with an
     // error that explains the fix.
     if config.network == NetworkKind::Switch && !namespace::is_usable() {
         let holder = spawn_holder_process(&config, control).map_err(holder_start_error)?;

@@ -87,7 +87,8 @@ pub(crate) fn network_of(port: u32) -> u8 {
 ///
 /// On a network built from the host kernel's bridge and taps, the frames of all members reach the gateway through one
 /// tap, and a guest can write any source address. The kernel therefore replaces the destination of each frame to the
-/// gateway with the door of the port where the frame entered. That tells the gateway which member really sent it.
+/// gateway with the door of the port where the frame entered. That tells the gateway which member really sent it, and
+/// thus whose policy for outbound traffic applies.
 pub(crate) const fn door(member: Ipv4Addr) -> Mac {
     let [a, b, c, d] = member.octets();
     [DOOR_PREFIX[0], DOOR_PREFIX[1], a, b, c, d]

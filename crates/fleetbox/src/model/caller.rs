@@ -30,7 +30,8 @@ impl<T> Deref for FromCaller<T> {
     }
 }
 
-/// The caller's options applied to a spec without an image. It contains nothing from a snapshot or a record.
+/// The caller's options applied to a spec without an image or any other path. A VM's real spec can also contain paths
+/// from a snapshot or a record, which the remote host controls. This one cannot.
 pub(crate) type CallerSpec = FromCaller<VmSpec>;
 
 /// An image reference that only the engine resolves. It is not a string, so it cannot be passed where a caller names a

@@ -374,6 +374,7 @@ pub(crate) struct FindingRecord {
     pub state: CrashState,
     #[serde(default, skip_serializing_if = "CrashModel::is_lazy")]
     pub model: CrashModel,
+    /// The likely causes of the failure, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<String>,
     pub file_system: String,
@@ -382,6 +383,7 @@ pub(crate) struct FindingRecord {
     pub mount_options: String,
     /// The check, if it is a shell command.
     pub check: Option<String>,
+    /// The patterns for guest health problems that the test tolerates.
     pub allowed: Vec<String>,
     pub check_timeout: Duration,
     /// The [`RecordingId::number`] of the recording that `state` refers to.
@@ -411,7 +413,7 @@ impl FindingRecord {
     pub(crate) const FORMAT: u32 = 3;
 
     /// Selects the oldest format that can represent this record, so that engines of earlier releases can still read
-    /// most findings.
+    /// most findings. `fault` needs no check, because a finding with an I/O error always has a numbered `recording`.
     pub(crate) fn with_oldest_format(self) -> Self {
         let fits_format_2 = self.recording.is_none() && self.others.is_empty();
         Self { format: if fits_format_2 { 2 } else { Self::FORMAT }, ..self }

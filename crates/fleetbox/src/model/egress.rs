@@ -64,7 +64,8 @@ impl Egress {
         Self::list_or_deny(ports.iter().map(|port| format!("{HOST_NAME}:{port}")).collect())
     }
 
-    /// Returns this policy without its `host.fleetbox.internal:PORT` entries.
+    /// Returns this policy without its `host.fleetbox.internal:PORT` entries. A test's listener gets a different port
+    /// in each run, so these entries are left out when deciding whether a cached snapshot can be reused.
     pub(crate) fn without_host_ports(&self) -> Self {
         let Self::Only(destinations) = self else { return self.clone() };
         let prefix = format!("{HOST_NAME}:");

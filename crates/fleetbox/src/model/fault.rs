@@ -171,7 +171,7 @@ impl fmt::Display for FaultKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FaultFilter {
-    /// All faults except disk faults.
+    /// All faults except disk faults, as `Cluster::heal` needs. `Vm::heal_disk` heals those, one member at a time.
     Network,
     /// The disk faults of one member.
     Disk { vm: Name },

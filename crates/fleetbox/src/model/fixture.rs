@@ -128,7 +128,8 @@ impl FixtureSpec {
     }
 
     /// Creates a placeholder drive. A *golden snapshot*, which is taken after a first boot and then shared, contains
-    /// these empty drives. Each VM that is restored from it later fills them with its own fixtures.
+    /// these empty drives, because a VM must be restored with the devices that it was saved with. Each restored VM
+    /// fills them with its own fixtures.
     pub(crate) fn blank() -> Self {
         Self { host: PathBuf::new(), guest: String::new(), preserve_modes: false }
     }

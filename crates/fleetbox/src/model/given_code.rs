@@ -18,7 +18,9 @@ pub(crate) struct GivenCode {
     pub modules: Vec<GivenModule>,
     /// Whether the files were uploaded from another host, where the engine cannot see if they change.
     pub was_uploaded: bool,
-    /// The SSH host key of the VM whose start read the files. A VM restored from its snapshot has a different key.
+    /// The SSH host key of the VM whose start read the files. A VM restored from its snapshot has a different key, by
+    /// which the health check recognizes it. A snapshot is meant to keep its builds, so there an outdated one is only a
+    /// warning.
     pub host_key: String,
 }
 
@@ -42,7 +44,7 @@ pub(crate) struct GivenModule {
     /// a package.
     pub stamp: Option<String>,
     pub build: ModuleBuild,
-    /// Whether the caller has added it to a kernel's modules.
+    /// Whether the caller has added it to a kernel's modules, as opposed to its being one of the custom kernel's own.
     pub is_added: bool,
     /// The module of the same name that came with the image or the kernel.
     pub stock: Option<StockModule>,

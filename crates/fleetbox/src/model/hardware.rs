@@ -69,7 +69,8 @@ impl Hardware {
     /// Whether these settings need a backend with [`Capability::Hardware`](crate::Capability).
     pub(crate) fn is_special(&self) -> bool {
         // Clear the settings that do not need it, and see whether any remain. Every backend supports UEFI, and gdb has
-        // its own capability.
+        // its own capability. Only QEMU has this capability, so `qemu_args` may count, whereas `cloud_hypervisor_args`
+        // would rule out the very backend that they are for.
         let mut remaining = Self { gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() };
         if remaining.firmware == Some(Firmware::Uefi) {
             remaining.firmware = None;

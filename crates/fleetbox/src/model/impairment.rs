@@ -102,7 +102,8 @@ fn format_duration(duration: Duration) -> String {
     humantime::format_duration(duration).to_string().replace(' ', "")
 }
 
-/// Formats a fraction as a percentage, unless parsing that percentage would give a different value.
+/// Formats a fraction as a percentage, unless parsing that percentage would give a different value. The text serves as
+/// CLI options, which must reproduce the same fault.
 fn format_fraction(fraction: f64) -> String {
     // Multiplying by 100 can expose floating-point noise (0.07 becomes 7.000000000000001), so round to six decimals.
     let percent = (fraction * 1e8).round() / 1e6;
@@ -154,7 +155,8 @@ pub struct DiskImpairment {
 pub(crate) struct FlushSelector {
     /// The number of the flush, counted from 1.
     pub nth: u64,
-    /// Counting begins with the first flush that stores at least this many KiB.
+    /// Counting begins with the first flush that stores at least this many KiB. This aims at a large flush, such as a
+    /// checkpoint, among small commits.
     pub from_kib: u64,
 }
 
@@ -194,6 +196,7 @@ impl fmt::Display for DiskImpairment {
             parts.push(format!("--fail-flush {nth}"));
         }
         if let Some(sector) = self.bad_sector {
+            // No option sets this, because it comes from `Vm::damage`, so it is shown as a remark.
             parts.push(format!("(bad sector {sector})"));
         }
         if self.read_errors {

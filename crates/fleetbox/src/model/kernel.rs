@@ -60,7 +60,9 @@ impl KernelSpec {
         self.args.rsplit(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     }
 
-    /// Collects the caller's `MODULE.PARAMETER` arguments for one module, in the form that `init_module` takes.
+    /// Collects the caller's `MODULE.PARAMETER` arguments for one module, in the form that `init_module` takes. The
+    /// kernel applies them only to built-in modules, and leaves the others to modprobe. The initramfs that fleetbox
+    /// generates loads modules without modprobe, so it must pass them itself.
     ///
     /// `module` must be spelled with underscores. As for modprobe, the arguments may use hyphens instead.
     pub(crate) fn module_parameters(&self, module: &str) -> String {
@@ -80,7 +82,8 @@ impl KernelSpec {
         parameters.join(" ")
     }
 
-    /// Whether `modprobe.blacklist=` keeps udev from loading this module.
+    /// Whether `modprobe.blacklist=` keeps udev from loading this module. The generated initramfs then leaves it out
+    /// too.
     pub(crate) fn blacklists(&self, module: &str) -> bool {
         let lists = self
             .split_arguments()

@@ -209,6 +209,7 @@ impl Backend {
     /// Returns the features that this backend supports. The result is a constant; no VM is queried.
     #[must_use]
     pub const fn capabilities(self) -> Capabilities {
+        // The first entry lists every field. The others list only how they differ from it.
         match self {
             Backend::CloudHypervisor => Capabilities {
                 pause: true,

@@ -205,6 +205,7 @@ pub(crate) fn check(nics: &[Nic]) -> Result<()> {
 fn check_mac(text: &str) -> Result<()> {
     if let Some(mac) = address::mac(text) {
         let is_unicast = mac[0] & 1 == 0 && mac != address::Mac::default();
+        // Both prefixes belong to the host and the gateway, so a guest must not send from them.
         let is_reserved = mac.starts_with(&HOST_MAC_PREFIX) || mac.starts_with(&DOOR_PREFIX);
         // VMMs require exactly two digits for each byte.
         let is_canonical = mac.map(|byte| format!("{byte:02x}")).join(":") == text;
@@ -272,7 +273,8 @@ pub(crate) fn place(member: Ipv4Addr, position: u8, nic: &Nic, number: u8) -> Pl
 ///
 /// All members must agree on a network's number, because it selects the subnet. `known` contains the name and number of
 /// each network that other members use. A new network gets the NIC's entry in `preferred` if that number is free, and
-/// otherwise the lowest free number. A VM restored from a snapshot prefers the numbers that it was saved with.
+/// otherwise the lowest free number. A VM restored from a snapshot prefers the numbers that it was saved with, so that
+/// its NICs stay in the same subnets.
 pub(crate) fn numbers(
     mut known: Vec<(String, u8)>,
     nics: &[Nic],

@@ -25,7 +25,8 @@ pub(crate) enum Turns {
     /// Each virtual CPU runs in its own thread.
     #[default]
     SideBySide,
-    /// All virtual CPUs take turns in a single thread.
+    /// All virtual CPUs take turns in a single thread. This is chosen if the host has too few cores for them, since a
+    /// CPU spins while it waits for a descheduled one, and for QEMU before 8.1, whose threads can crash Linux.
     InTurn,
 }
 

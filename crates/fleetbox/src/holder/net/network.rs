@@ -106,7 +106,8 @@ impl Network {
         }
     }
 
-    /// Whether the network identifies a frame's sender by its ingress port. If not, it relies on source addresses.
+    /// Whether the network identifies a frame's sender by its ingress port. Only a kernel without nftables for bridges
+    /// cannot. It relies on source addresses, so it cannot let a guest send from addresses other than its own.
     pub(crate) fn filters(&self) -> bool {
         self.kernel.as_ref().is_none_or(KernelNetwork::filters)
     }
@@ -124,8 +125,8 @@ impl Network {
     /// Connects to a guest from the host's address, over IPv4 or, if that is refused, over IPv6.
     pub(crate) async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream> {
         match self.connect_at(to.into()).await {
-            // The service may listen on IPv6 only. SSH gets no second attempt, because its port is polled throughout a
-            // boot.
+            // The service may listen on IPv6 only. SSH gets no second attempt: its port is polled throughout a boot,
+            // and each refusal could cost a wait for the IPv6 timeout.
             Err(e) if e.kind() == io::ErrorKind::ConnectionRefused && to.port() != SSH_PORT => {
                 let ipv6 = (address::in_ipv6(*to.ip()), to.port()).into();
                 // A guest without IPv6 never replies. In that case, report the original refusal.
@@ -276,7 +277,7 @@ fn port_error(source: io::Error) -> Error {
     Error::new(ErrorKind::Internal, "cannot create a switch port").source(source)
 }
 
-/// Applies cuts, isolation and link impairments to a network.
+/// Applies cuts (one-way blocks between two ports), isolation and link impairments to a network.
 #[derive(Debug)]
 pub(crate) struct NetworkFaults {
     kernel: Option<KernelFaults>,

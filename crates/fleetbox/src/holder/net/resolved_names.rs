@@ -1,7 +1,9 @@
 //! Remembers which names resolved to which addresses, separately for each member.
 //!
 //! An egress policy can allow a name, but a guest's packets only carry an address. The DNS server records its results
-//! here, and `egress` maps an address back to its names until the records expire.
+//! here, and `egress` maps an address back to its names until the records expire. Members can have different policies,
+//! so one member's lookup must not open an address for another. Guests choose what to look up, so the tables are
+//! bounded.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
@@ -18,7 +20,7 @@ const TTL_MIN: Duration = Duration::from_mins(1);
 const TTL_MAX: Duration = Duration::from_hours(24);
 /// How many addresses are remembered for one member; the oldest are dropped first.
 const ADDRESSES_MAX: usize = 1024;
-/// How many names are remembered for one address.
+/// How many names are remembered for one address. Beyond that, nothing is recorded until one of them expires.
 const NAMES_MAX: usize = 64;
 
 /// The resolved names, keyed by the member's address. Clones share the entries.

@@ -1,7 +1,8 @@
 //! A DNS client for the host's name servers.
 //!
-//! [`relay`] forwards a guest's query byte for byte. [`lookup`] builds a query of its own, and extracts the addresses
-//! from the response. The caller, `dns`, enforces the egress policy.
+//! [`relay`] forwards a guest's query byte for byte. [`lookup`] builds a query of its own and extracts the addresses,
+//! for guests that may only reach listed names: their connections carry only an address, so the caller, `dns`, must
+//! learn which addresses those names have. `dns` also enforces that egress policy.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -40,7 +41,8 @@ pub(super) enum Transport {
 pub(super) struct Resolved {
     pub rcode: RCODE,
     pub addresses: Vec<IpAddr>,
-    /// The lowest TTL among the address records and the aliases that led to them.
+    /// The lowest TTL among the address records and the aliases that led to them, because the result is only valid
+    /// while all of them are.
     pub ttl_seconds: u32,
 }
 

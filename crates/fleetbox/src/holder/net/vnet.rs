@@ -37,7 +37,8 @@ impl VnetHeader {
         u16::from_ne_bytes([self.0[offset], self.0[offset + 1]])
     }
 
-    /// Whether the kernel vouches for the checksum of the frame's TCP or UDP packet.
+    /// Whether the kernel vouches for the checksum of the frame's TCP or UDP packet. A frame that still needs its
+    /// checksum counts too: it has never crossed a wire, and verifying the unfinished checksum would fail.
     pub(crate) fn is_checked(self) -> bool {
         self.0[FLAGS] & (NEEDS_CHECKSUM | DATA_VALID) != 0
     }

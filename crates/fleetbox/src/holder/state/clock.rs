@@ -1,7 +1,8 @@
 //! The arithmetic for setting a restored guest's clock over a channel with an unknown delay.
 //!
 //! The host sends a time, and the guest sets its clock and replies with a reading. Each round trip bounds the clock's
-//! error and gives a delay estimate for the next attempt. `save` does the I/O.
+//! error and gives a delay estimate for the next attempt. The messages are sent by `set_clock` in `save.rs`, which
+//! handles restores as well as saves.
 
 use std::time::Duration;
 
@@ -25,6 +26,9 @@ impl GuestClockSync {
     ///
     /// `sent` and `received` are the host's times for the request and its reply. `guest_time` is what the guest read
     /// after setting its clock.
+    ///
+    /// No reply can pass if its round trip exceeds twice the tolerance. If that keeps happening, the caller gives up
+    /// after a fixed number of attempts, logs a warning, and keeps the last setting.
     pub(super) fn check_reply(
         &mut self,
         sent: Duration,

@@ -81,6 +81,8 @@ pub(super) fn network_config<'a>(
     faults: impl Iterator<Item = ActiveFault<'a>>,
     placements: &MemberPlacements,
 ) -> NetworkFaultConfig {
+    // `senders` and `booting` are needed even without faults. If the kernel cannot check a tap's source addresses, a
+    // relay thread does, and a tap can only get one once it exists.
     let mut config = NetworkFaultConfig {
         senders: placements.values().flat_map(|placement| &placement.ports).map(sender).collect(),
         booting: placements
@@ -116,8 +118,9 @@ pub(super) fn network_config<'a>(
                 config.isolated.extend(affected.map(|port| port.tap));
             }
             FaultKind::Link { vm, peer, impairment, seed } => {
-                // With a peer, each end impairs the frames that it receives from the other. Without one, the member's
-                // end impairs both directions.
+                // With a peer, each end impairs the frames that it receives from the other. That also covers
+                // broadcasts, which the sender's end could not impair for one receiver alone. Without a peer, the
+                // member's end impairs both directions.
                 let mut ends = match peer {
                     None => vec![(vm, None)],
                     Some(peer) => vec![(vm, Some(peer)), (peer, Some(vm))],
@@ -132,7 +135,8 @@ pub(super) fn network_config<'a>(
                     ends.retain(|(end, _)| is_impaired(end));
                 }
                 for (end, from) in ends {
-                    // A booting member's link cannot be impaired yet. The faults are combined again once it runs.
+                    // Impairing a link needs its tap, which a booting member may lack, whereas a cut only needs the
+                    // number. The faults are combined again once the member runs.
                     let Some(placement) =
                         placements.get(end.as_str()).filter(|placement| placement.is_running)
                     else {
@@ -216,7 +220,8 @@ pub(super) fn slot_impairments<'a, I: Iterator<Item = &'a FaultKind>>(
 }
 
 /// Whether two faults inject errors into the same disk that cannot be combined: either one of them counts requests in
-/// order to fail a single one, or both have a bad sector.
+/// order to fail a single one, or both have a bad sector. A `DiskImpairment` has room for only one count of each kind
+/// and one sector, and other errors would fail more than the one request.
 pub(super) fn errors_conflict(one: &FaultKind, other: &FaultKind) -> bool {
     let FaultKind::Disk { vm, name, disk, .. } = one else { return false };
     let FaultKind::Disk { vm: other_vm, name: other_name, disk: other_disk, .. } = other else {

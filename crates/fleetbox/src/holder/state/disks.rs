@@ -21,7 +21,8 @@ impl HolderState {
         }
         machine.attach_disk(&disk).await?;
         self.change_plan(vm, |plan| plan.disks.push(disk)).await?;
-        // A fault that names this disk may be left from before it was detached.
+        // A fault that names this disk may be left from before it was detached. `change_plan` only warns if it cannot
+        // apply that fault, so try again, and stop the VM rather than let a test run without it.
         self.extend_faults_or_stop(vm).await
     }
 

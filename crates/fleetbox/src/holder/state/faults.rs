@@ -164,6 +164,8 @@ impl HolderState {
         }
         log::info!("healed {} faults", healed.len());
         let applied = self.apply_faults(&mut faults).await;
+        // Record the heals even after an error: these faults are no longer active, and the next pass retries what
+        // failed.
         for (id, healed) in healed {
             self.note_heal(&healed.info(id));
         }
@@ -272,6 +274,7 @@ impl HolderState {
                 state.slots = set.is_ok().then_some(slots);
                 outcome = outcome.and(set.map_err(|e| e.vm(vm.as_str())));
             }
+            // Backends can only unplug the NICs that the VM booted with, so hot-plugged ones are left out.
             let nics = |member: &Member| unplugged(faults(), &vm, &member.planned_nics());
             let Ok(nics) = self.read_running(&vm, nics) else { continue };
             if state.unplugged.as_ref() != Some(&nics) {

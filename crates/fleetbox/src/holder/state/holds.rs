@@ -16,6 +16,7 @@ use crate::model::timeline::TimelineEvent;
 /// The counts that decide whether the holder stays alive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::holder) struct KeepAlive {
+    /// All holds, whether or not they name a member. `StateInner::holds` counts those of each member separately.
     pub holds: usize,
     /// The number of members that run and need no hold.
     pub detached: usize,

@@ -27,7 +27,7 @@ fn fits(request: &Value) -> bool {
 }
 
 /// Whether the guest was saved together with its peers, which are its `fellows`, and keeps all its addresses. This is
-/// never true with the oldest helper.
+/// never true with the helper of the oldest release (`has_first_helper`).
 pub(super) fn rejoins_its_cluster(identity: &Identity) -> bool {
     let mut nics = identity.nics.iter();
     !identity.fellows.is_empty()
@@ -75,11 +75,14 @@ pub(super) fn requests(identity: &Identity) -> Result<Vec<(Value, &'static [&'st
         requests.push((request, &STEPS[NETWORK_STEP..CONNECTIONS_STEP]));
     }
 
-    // The `connections` step reads only the IPv6 networks from the NICs, so omit the rest to save space.
+    // The `connections` step closes the guest's saved connections, except those to `fellows`. It reads only the IPv6
+    // networks from the NICs, so omit the rest to save space.
     let own = nics.flat_map(|nic| &nic.addresses).filter(|own| own.address.is_ipv6());
     let own: Vec<_> = own.map(|own| json!({ "address": own.address })).collect();
     let last =
         json!({ "what": "become", "nics": [{ "addresses": own }], "fellows": identity.fellows });
+    // This request cannot be split, because each part would close the connections to the fellows in the other parts.
+    // Skipping it is tolerable, since a program notices a dead connection when it next uses it.
     if fits(&last) {
         requests.push((last, &STEPS[CONNECTIONS_STEP..]));
     } else {

@@ -20,7 +20,9 @@ pub(super) struct LentPorts {
 }
 
 impl LentPorts {
-    /// The ports that the guest may use. The latest lender comes first, and wins.
+    /// The ports that the guest may use. `planned` are those in the member's boot plan, from the caller that booted it.
+    /// A later caller of the same running VM may lend the same guest port again. The first match is used, so the latest
+    /// lender comes first.
     pub(super) fn current(&self, planned: &[LentPort]) -> Vec<LentPort> {
         let still_planned = planned.iter().filter(|port| !self.withdrawn.contains(port));
         self.active.iter().rev().chain(still_planned).copied().collect()

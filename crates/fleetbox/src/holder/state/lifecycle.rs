@@ -54,6 +54,8 @@ impl HolderState {
         let plan =
             if plan.restore.is_some() { plan } else { self.with_kernel_from_disk(plan).await };
         let booted = async {
+            // The old console is removed below. Keep its text, so that a power cycle cannot hide a kernel crash from
+            // the health check.
             log_limits::archive(&plan.console, &self.dir.member(&plan.vm).earlier_consoles())?;
             // Apply cuts and isolation before the VMM starts, so that not even the first frame escapes them.
             self.extend_faults().await?;
@@ -80,6 +82,7 @@ impl HolderState {
                 self.extend_faults_or_stop(&vm).await
             }
             Err(error) => {
+                // No supervising task exists for this boot, so undo its registration here.
                 self.lock().members.remove(&vm);
                 // Wake the tasks in `wait_while_booting`.
                 self.keep_alive.send_modify(|_| ());

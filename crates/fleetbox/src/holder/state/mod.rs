@@ -134,7 +134,8 @@ struct Member {
     away: bool,
     /// A shared lock on the snapshot memory file that the VM has mapped, which keeps the snapshot from being removed.
     snapshot: Option<Lock>,
-    /// The forwarded ports, by the guest's port and whether the forward is published.
+    /// The forwarded ports, by the guest's port and whether the forward is *published*, which lets it listen on
+    /// addresses other than loopback.
     forwards: BTreeMap<(u16, bool), Forward>,
 }
 
@@ -185,12 +186,14 @@ impl HolderState {
         let (unconfined, landlock) = backend::confinement_limits();
         let members = self.lock().members.values().map(|member| member.status(subnet)).collect();
         HolderStatus {
+            // The caller fills this in, because a holder in a PID namespace only knows itself as 1.
             pid: None,
             members,
             network: self.network.kind(),
             filters: self.network.filters(),
             unconfined,
             landlock,
+            // Holders of earlier releases cannot give a VM the guest agent's NIC, and omit this flag.
             control_nics: true,
         }
     }

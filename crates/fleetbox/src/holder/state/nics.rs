@@ -43,8 +43,8 @@ impl Member {
 }
 
 impl HolderState {
-    /// Hot-plugs a NIC without an IP address into a free slot. Its network must already exist, because the members'
-    /// records define the cluster's networks.
+    /// Hot-plugs a NIC without an IP address into a free slot. Its network must already exist: networks get their
+    /// numbers when a VM is created, and are stored in the VMs' records, which a hot-plug does not change.
     pub(in crate::holder) async fn attach_nic(&self, vm: &Name, nic: &Nic) -> Result<PlacedNic> {
         nic::check(std::slice::from_ref(nic))?;
         let number = self.network_number(&Name::new(nic.network())?)?;

@@ -62,8 +62,9 @@ impl HolderState {
         }
     }
 
-    /// Cuts the power of several members at once: all VMMs are killed before any is awaited. If the cut `lasts`,
-    /// returns an outage for each member. `seed` selects the unflushed blocks that survive on durable disks, which
+    /// Cuts the power of several members at once. All VMMs are killed before any is awaited, so that no member has time
+    /// to react to another's death. If the cut `lasts`, returns an outage for each member, whose end boots it again.
+    /// Otherwise the members simply stay off. `seed` selects the unflushed blocks that survive on durable disks, which
     /// otherwise lose them all.
     pub(in crate::holder) async fn cut_power(
         self: &Arc<Self>,
@@ -167,7 +168,8 @@ impl HolderState {
         if self.keep_alive.borrow().closing {
             return Ok(());
         }
-        // If nobody needs the member any more, do the cleanup that was skipped while it was away.
+        // `machine` fails unless the member is running, which it is if another caller has started or restored it
+        // meanwhile. If it is off and nobody needs it any more, do the cleanup that was skipped while it was away.
         if !(self.is_held(vm) || detached) && self.machine(vm).is_err() {
             self.clear_away(vm);
             return cleanup::remove_if_done(&member).map(drop);

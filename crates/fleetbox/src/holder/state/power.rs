@@ -47,7 +47,8 @@ impl HolderState {
                     log::warn!("{vm} did not stop within {grace:?}");
                 }
             }
-            // This does nothing if the VM has ended.
+            // This does nothing if the VM has ended. It does not take the operation lock, so a slow save or copy cannot
+            // delay a power cut.
             machine.kill().await?;
             match self.next_vmm(vm, &run, Some(&machine)).await {
                 Some(replacement) => machine = replacement,
@@ -58,8 +59,8 @@ impl HolderState {
 
     /// Waits until the member runs on a VMM other than `stopped`, or returns `None` once its end is recorded.
     ///
-    /// `run` is the member's operation lock, which only serves as an identity here. A reboot keeps that lock. If the VM ends
-    /// and another caller boots it again, it gets a new lock, and this stop must leave it running.
+    /// `run` is the member's operation lock, which only serves as an identity here. A reboot keeps that lock. If the VM
+    /// ends and another caller boots it again, it gets a new lock, and this stop must leave it running.
     async fn next_vmm(
         &self,
         vm: &Name,

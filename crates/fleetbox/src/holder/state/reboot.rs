@@ -61,7 +61,8 @@ impl HolderState {
     ) {
         log::info!("{} rebooted into another kernel, so its VMM is replaced", plan.vm);
         let was_held = self.is_held(&plan.vm);
-        // The new VMM gets new network ports. Hot-plugged NICs are not in the plan, so they end with the old VMM.
+        // The new VMM gets new network ports, because port numbers are never reused. Hot-plugged NICs are not in the
+        // plan, so they end with the old VMM.
         let (old_ports, ports) = {
             let mut inner = self.lock();
             let new_ports = faults::ports(&plan, |network| inner.new_port(network));
@@ -88,7 +89,8 @@ impl HolderState {
             Ok(machine) => {
                 self.note(Some(&plan.vm), TimelineEvent::Boot);
                 self.supervise(&plan, ports, machine.into(), memory);
-                // If the last hold was released during the boot, there was no VM to kill yet.
+                // If the last hold was released during the boot, there was no VM to kill yet. That can only have
+                // happened to a member that was held before.
                 if was_held {
                     self.kill_if_unheld(&plan.vm);
                 }

@@ -48,7 +48,8 @@ struct SaveFailure {
 }
 
 impl HolderState {
-    /// Checks that the members can be saved, and returns their boot plans.
+    /// Checks that the members can be saved, and returns their boot plans. Hot-plugged NICs prevent a save, because
+    /// they are not in the plan, from which the restoring VMM gets its devices.
     pub(in crate::holder) fn savable(&self, plans: &[SavePlan]) -> Result<Vec<BootPlan>> {
         let plan_of = |plan: &SavePlan| {
             let read = |member: &Member| (member.plan.clone(), member.attached.is_empty());
@@ -62,9 +63,9 @@ impl HolderState {
 
     /// Saves the members at one common instant, and returns their boot plans.
     ///
-    /// Without `preparation`, the caller has already started the helper in each guest. With it, the save is *early*:
-    /// copying may begin at once, but the saved instant comes after `preparation` resolves. It yields true once the
-    /// helpers are running, or false if the caller has given up.
+    /// Without `preparation`, the caller has already started the helper in each guest. With it, the save is *early*: to
+    /// save time, memory is copied while the helpers are still starting, but the saved instant comes after
+    /// `preparation` resolves. It yields true once the helpers are running, or false if the caller has given up.
     pub(in crate::holder) async fn save(
         self: &Arc<Self>,
         plans: Vec<SavePlan>,
@@ -335,6 +336,7 @@ impl HolderState {
                     .hint(IDENTITY_HINT));
             }
         }
+        // A shared snapshot has only empty drives in place of fixtures, so a fork must mount its own now.
         for Mount { serial, path } in &restore.mounts {
             let request =
                 json!({ "what": "mount", "serial": serial, "path": hex(path.as_bytes()) });
@@ -350,7 +352,9 @@ impl HolderState {
         if !joins_early {
             join(&mut channel).await?;
         }
-        // The guest is ready, so the helper cleans up in the background. The oldest helper sends no final report.
+        // The guest is ready, so the helper cleans up in the background. The oldest helper sends no final report. `end`
+        // releases a fork's helper, as `stay` does in the original VM, and `done` then asks which of its last steps
+        // failed.
         let state = self.clone();
         let vm = vm.clone();
         let sends_report = !restore.identity.has_first_helper;

@@ -40,6 +40,7 @@ impl HolderState {
             SocketKind::Udp6 => self.network.connect_udp((in_ipv6(*to.ip()), port).into()).await,
         };
         match connected {
+            // The usual hint, to check the user's own service, does not fit sshd, which fleetbox has set up itself.
             Err(e) if port == SSH_PORT => {
                 let hint = self.diagnose_login(vm, to, e.kind()).await;
                 Err(unreachable_port(vm, port, e).hint(hint))
@@ -133,7 +134,8 @@ impl HolderState {
     }
 
     /// Forwards a host port to a guest port until the VM ends. `key` is the guest port and whether it is published.
-    /// Only a published port may listen on a non-loopback address.
+    /// Only a published port may listen on a non-loopback address. The flag is part of the key, so that a request for a
+    /// loopback forward neither returns nor replaces a published one.
     ///
     /// An existing forward with the same key is reused if `listen` is its address or has port 0, and replaced
     /// otherwise.

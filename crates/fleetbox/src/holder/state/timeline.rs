@@ -30,7 +30,8 @@ impl HolderState {
     }
 }
 
-/// The member that a fault names, if it names exactly one.
+/// The member that a fault names, if it names exactly one. An entry has room for only one VM, so other faults are
+/// recorded for the cluster as a whole.
 fn sole_member(fault: &FaultKind) -> Option<Name> {
     match super::combined_faults::named_members(fault)[..] {
         [vm] => Name::new(vm).ok(),

@@ -228,7 +228,8 @@ impl Disk {
         }
     }
 
-    /// Describes this disk if it prevents a snapshot of its VM, and otherwise returns `None`.
+    /// Describes this disk if it prevents a snapshot of its VM, and otherwise returns `None`. QEMU cannot save the
+    /// state of an NVMe controller, and a shared disk belongs to the cluster, not to one VM.
     pub(crate) fn unsavable(&self) -> Option<&'static str> {
         if self.bus == Bus::Nvme {
             Some("an NVMe disk")
@@ -288,6 +289,8 @@ impl Disk {
         } else if self.bus == Bus::Nvme && !self.discard {
             ("is an NVMe disk, so discard cannot be turned off", "set bus=virtio or bus=scsi")
         } else if self.shared && (self.durable || !is_blank) {
+            // All members write straight to one raw file, which is created empty. A durable disk keeps unflushed writes
+            // in a cache of its own VM, where the other members would not see them.
             (
                 "is shared, so it must be blank and cannot be durable",
                 "use a blank, non-durable disk and fill it from one of the VMs",

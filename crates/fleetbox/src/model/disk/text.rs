@@ -12,7 +12,8 @@ pub(super) const HINT: &str =
     "write NAME:SIZE, NAME:file=PATH or NAME:image=IMAGE, such as data:10G,bus=scsi";
 
 impl From<&str> for Disk {
-    /// Parses a disk specification. If it is invalid, the error is reported when the disk is used.
+    /// Parses a disk specification. If it is invalid, the error is reported when the disk is used. To get the error
+    /// immediately, use `str::parse`.
     fn from(text: &str) -> Self {
         let (name, rest) = text.split_once(':').unwrap_or((text, ""));
         let invalid = |problem| Self::with_source(name.to_owned(), DiskSource::Invalid(problem));

@@ -86,14 +86,16 @@ impl EgressRules {
         {
             match lent_ports.iter().find(|(caller_port, _)| *caller_port == to.port()) {
                 Some((_, local_port)) => target.set_port(*local_port),
-                // Nothing listens on port 0, so the connection fails.
+                // No caller forwards this port any more. The same port on this host belongs to some other program, so
+                // use port 0, where the connection fails.
                 None => target.set_port(0),
             }
         }
         target
     }
 
-    /// Returns the names that the member's policy lists for `port`, excluding wildcards.
+    /// Returns the names that the member's policy lists for `port`, excluding wildcards. The holder resolves them
+    /// itself when a guest connects to an address without having queried its name.
     pub(crate) fn names_for(&self, member: Ipv4Addr, port: u16) -> Vec<String> {
         match self.members.get(&member).map(|reach| &reach.egress) {
             Some(CheckedEgress::Only(allowed)) => allowed
@@ -111,6 +113,7 @@ impl EgressRules {
 
 impl MemberEgressRules {
     fn allow(&self, to: SocketAddr, names: &BTreeSet<String>) -> bool {
+        // Unwrap IPv4-mapped and NAT64 addresses, or a guest could reach a blocked address as `::ffff:127.0.0.1`.
         let to = SocketAddr::new(effective_address(to.ip()), to.port());
         if address::is_gateway(to.ip()) {
             // The gateway's address stands for the host's loopback. The port must be exposed, and the policy must

@@ -1,8 +1,12 @@
 //! Anti-spoofing rules that tie each bridge port to its member.
 //!
 //! A guest can choose any address, so only its tap identifies it. These nftables rules drop frames whose source
-//! addresses do not belong to the tap's member. All members share the gateway's tap, so the rules also encode the
-//! member in the destination MAC address of each frame to the gateway ([`address::door`]). In nft(8) syntax:
+//! addresses do not belong to the tap's member. An *open* port may use other addresses too, as a guest's router or bond
+//! must.
+//!
+//! The gateway must know who sent a frame, to apply that member's policy for outbound traffic. All members share the
+//! gateway's tap, so the rules also encode the member in the destination MAC address of each frame to the gateway
+//! ([`address::door`]). In nft(8) syntax:
 //!
 //! ```text
 //! table bridge fleetbox-senders {
@@ -89,7 +93,7 @@ const LINK_LOCAL6: u8 = 0xfe;
 pub(super) enum FilterSupport {
     Full,
     /// Linux 7.3 lets no rule in a user namespace change a frame. The gateway then knows a member by its checked source
-    /// address, so only open ports need a relay.
+    /// address. An open port's address proves nothing, so only those ports need a relay, which encodes the sender.
     NoRewrite,
     /// The kernel has no nftables for bridges.
     Missing,
@@ -106,7 +110,10 @@ pub(super) fn install(netlink: &mut NetlinkSocket) -> FilterSupport {
     FilterSupport::NoRewrite
 }
 
+/// Adds the rules shown at the top of this file. `FIRST` and `SECOND` are adjacent registers, so values loaded into
+/// both form one concatenated key for a set lookup.
 fn create(netlink: &mut NetlinkSocket, support: FilterSupport) -> io::Result<()> {
+    // 40 is an upper bound on the number of messages in the batch.
     let mut batch = begin(netlink, 40)?;
     TABLE.create(&mut batch);
     for set in [MEMBERS, OPEN, MACS, ADDRESSES, ADDRESSES6] {
@@ -124,6 +131,7 @@ fn create(netlink: &mut NetlinkSocket, support: FilterSupport) -> io::Result<()>
     add(|rule| ethernet(rule, 0, 2, FIRST).equal(&DOOR_PREFIX).drop());
     add(|rule| ethernet(rule, ETHERNET_SOURCE, 2, FIRST).equal(&DOOR_PREFIX).drop());
     if support == FilterSupport::Full {
+        // This must come before the rule that accepts open ports, because nothing else identifies their frames.
         add(name_sender);
     }
     add(|rule| rule.meta(MetaKeys::Iifname, FIRST).in_set(OPEN).accept());

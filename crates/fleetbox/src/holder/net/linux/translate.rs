@@ -1,7 +1,8 @@
 //! The NAT rules behind host-routable addresses (see the `host` module).
 //!
-//! DNAT maps each address in the subnet that the host sees to the member with the same last byte. SNAT then replaces
-//! the source with the host's usual address in the cluster, so members need no extra route. In nft(8) syntax:
+//! All clusters use the same subnet, so the host routes to each through a different one, 198.19.N.0/24. DNAT maps each
+//! address in it to the member with the same last byte. SNAT then replaces the source, 198.19.N.1, with the host's
+//! usual address in the cluster, so members need no extra route. In nft(8) syntax:
 //!
 //! ```text
 //! table ip fleetbox-host {
@@ -37,6 +38,7 @@ pub(super) fn create(
     bridge: &str,
     subnet: HostSubnet,
 ) -> io::Result<()> {
+    // 16 is an upper bound on the number of messages in the batch.
     let mut batch = begin(netlink, 16)?;
     TABLE.create(&mut batch);
     for chain in [IN, OUT] {

@@ -30,7 +30,8 @@ impl SegmentMerger {
         true
     }
 
-    /// Merges the frame with the earlier ones. Returns false, and changes nothing, unless it continues them.
+    /// Merges the frame with the earlier ones. Returns false, and changes nothing, unless it continues them. A frame
+    /// with a wrong checksum is refused, because the gateway cannot detect the damage once it is merged.
     pub(crate) fn append(&mut self, frame: &[u8]) -> bool {
         if self.frame.is_empty() || !is_plain(frame) {
             return false;

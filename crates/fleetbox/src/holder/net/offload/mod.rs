@@ -70,7 +70,8 @@ fn finish_ip_header(frame: &mut [u8]) {
 }
 
 /// Fuzzes the merger with a series of frames, each prefixed by a length byte. Their checksums are corrected first,
-/// which a fuzzer would rarely manage.
+/// which a fuzzer would rarely manage. Each merged frame must contain exactly the payloads that were accepted for it,
+/// in order.
 #[cfg(feature = "unstable-fuzz")]
 pub(crate) fn fuzz(mut data: &[u8]) {
     let mut merger = SegmentMerger::default();

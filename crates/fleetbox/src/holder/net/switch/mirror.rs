@@ -108,7 +108,8 @@ impl Mirrors {
     }
 
     /// Reads a channel's next payload, and builds a broadcast frame from it in `buffer`. Returns the guest's port and
-    /// the frame's length.
+    /// the frame's length. A broadcast reaches a restored guest even while its NIC still has the MAC address that it
+    /// was saved with.
     pub(super) fn read_identity_frame(
         &self,
         number: usize,

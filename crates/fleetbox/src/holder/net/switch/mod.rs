@@ -180,7 +180,8 @@ impl Switch {
         self.send_and_wait(|done| SwitchCommand::Join(number, done)).await
     }
 
-    /// Adds or removes a port's member. Removing it also closes the port, its flows and its captures.
+    /// Adds or removes a port's *member*: the addresses that its guest may send from. A port without one forwards
+    /// nothing. Removing it also closes the port, its flows and its captures.
     pub(crate) async fn change_port(&self, change: PortChange, port: Port) -> io::Result<()> {
         self.send_and_wait(|done| SwitchCommand::Change(change, port, done)).await
     }
@@ -296,10 +297,12 @@ impl Switch {
         Ok(socket)
     }
 
+    /// Whether the address belongs to a fake guest, which the host must reach without the gateway.
     fn is_process(&self, address: IpAddr) -> bool {
         unpoisoned(&self.processes).keys().any(|known| known.ip() == address)
     }
 
+    /// The loopback address that stands in for this port of a fake guest, if the guest listens there.
     fn process_at(&self, address: SocketAddr) -> Option<SocketAddr> {
         unpoisoned(&self.processes).get(&address).copied()
     }

@@ -30,6 +30,8 @@ pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (ours, theirs) = Socket::pair(Domain::UNIX, kind, None)?;
     for end in [&ours, &theirs] {
         end.set_nonblocking(true)?;
+        // The divisor is 1 on Linux, which charges queued frames to the sender. On macOS, Virtualization.framework
+        // expects a send buffer a quarter the size of the receive buffer.
         end.set_send_buffer_size(SOCKET_BYTES / SEND_BUFFER_DIVISOR)?;
         // On macOS frames wait in the receiver's buffer, which has room for two by default.
         end.set_recv_buffer_size(SOCKET_BYTES)?;
@@ -90,6 +92,7 @@ impl GuestPort {
         };
         match read {
             Ok(0) if self.hung_up => Err(io::ErrorKind::UnexpectedEof.into()),
+            // More frames may follow an empty one or a signal, so the port stays `readable`.
             Ok(0) | Err(Errno::INTR) => Ok(None),
             Ok(length) => {
                 // The counters are from the guest's point of view.

@@ -16,12 +16,13 @@ use crate::holder::net::impairment::{
 use crate::holder::net::port::Port;
 use crate::model::address::{self, GATEWAY_MAC, HOST_MAC, Mac, network_of};
 
-/// The size at which the MAC table stops learning new addresses.
+/// The size at which the MAC table stops learning, because a guest on an open port can invent any number of addresses.
 const LEARNED_MAX: usize = 4096;
 
 /// The members, their MAC addresses and the active faults.
 #[derive(Debug, Default)]
 pub(super) struct ForwardingTable {
+    /// The addresses of the guest at each port, by port number (`tap`).
     members: BTreeMap<u32, Port>,
     /// The port behind each MAC address of each network.
     ports: HashMap<(u8, Mac), u32>,
@@ -85,8 +86,8 @@ impl ForwardingTable {
 
     /// Checks that the guest at `port` may send the frame, and learns its source address if the port is open.
     ///
-    /// An ARP request or neighbour solicitation for the host or gateway is rewritten to unicast, so that other guests
-    /// do not receive it.
+    /// An ARP request or neighbour solicitation for the host or gateway is rewritten to unicast. Such requests are
+    /// exempt from faults, so as broadcasts they could carry data to members that the guest is cut off from.
     pub(super) fn admit(&mut self, port: u32, frame: &mut [u8]) -> bool {
         let Some(member) = self.members.get(&port) else { return false };
         let sender = SourceAddresses { mac: member.mac, address: member.address };
@@ -140,7 +141,7 @@ impl ForwardingTable {
         self.members.values().filter(|member| member.open).map(|member| member.tap).collect()
     }
 
-    /// Whether frames may pass from one port to another. Cuts are directional.
+    /// Whether frames may pass from one port to another. A *cut* blocks only one direction between two ports.
     pub(super) fn can_reach(&self, from: u32, to: u32) -> bool {
         let isolated = &self.faults.isolated;
         from != to

@@ -41,6 +41,7 @@ impl SwitchLoop {
             let Some(port) = self.ports.get_mut(&number) else { return };
             // Nearly all frames of a bulk transfer stay in this inner loop, so it does no lookups. It can skip the
             // source check, because the merger only appends frames with the same addresses as the first, which passed.
+            // The burst's last frame is never appended, so that the loop ends even if every frame could be merged.
             let read = loop {
                 frames += 1;
                 match port.read(buffer) {
@@ -51,6 +52,7 @@ impl SwitchLoop {
             };
             match read {
                 // On a kernel network, the only port is the tap to the bridge, and all guests are behind it.
+                // `is_checked` means that the kernel vouches for the frame's checksum.
                 Ok(Some((length, is_checked))) if number == BRIDGE => {
                     self.handle_bridge_frame(now, &buffer[..length], is_checked);
                 }
@@ -106,6 +108,8 @@ impl SwitchLoop {
             return;
         }
         self.mirrors.copy_for_port(number, frame);
+        // A link fault takes the frame, and passes it to `forward` later or never. The port's capture comes first, so
+        // it shows what the guest sent.
         if !self.table.try_delay(now, number, FrameDirection::FromGuest, frame) {
             self.forward(now, number, frame);
         }
@@ -153,6 +157,7 @@ impl SwitchLoop {
                     self.gateway.handle_frame(now, member, (frame, false), &mut self.out);
                 }
             }
+            // The destination is unknown, so it can only be behind a port that may use addresses other than its own.
             FrameTarget::Open => {
                 for to in self.table.open_ports() {
                     self.forward_to(now, from, to, frame);
@@ -161,7 +166,7 @@ impl SwitchLoop {
         }
     }
 
-    /// Forwards a frame to one port, subject to cuts and to that port's link faults.
+    /// Forwards a frame to one port, subject to cuts (faults that block one direction) and to that port's link faults.
     fn forward_to(&mut self, now: Duration, from: u32, to: u32, frame: &[u8]) {
         if self.table.can_reach(from, to)
             && !self.table.try_delay(now, to, FrameDirection::ToGuest, frame)
@@ -204,6 +209,7 @@ impl SwitchLoop {
         }
         // Put the empty vector back to reuse its allocation.
         self.out.frames = frames;
+        // This counted the frames that splitting would add to the outbox, which is now empty.
         self.out.extra_frames = 0;
         self.out.spare.truncate(SPARE_MAX);
     }

@@ -53,6 +53,7 @@ pub(super) struct SwitchLoop {
     table: ForwardingTable,
     mirrors: Mirrors,
     gateway: Gateway,
+    /// The gateway's frames that have yet to be sent, and the *full* ports, whose backlog makes the gateway wait.
     out: Outbox,
     merger: SegmentMerger,
     next_local_port: u16,
@@ -222,6 +223,8 @@ impl SwitchLoop {
                 let _ = done.send(());
             }
             SwitchCommand::SetFaults(faults, done) => {
+                // The gateway uses TCP congestion control only on impaired links, because it would slow down healthy
+                // ones.
                 self.gateway.set_impaired(faults.links.keys().copied().collect());
                 self.table.set(faults);
                 let _ = done.send(());
@@ -242,6 +245,7 @@ impl SwitchLoop {
                 let _ = reply.send(PortCounts { dropped, ..counts.unwrap_or_default() });
             }
             SwitchCommand::Stop => return false,
+            // Unlike `Remove`, this is for a port that never had a member, and thus has no flows.
             SwitchCommand::ClosePort(number) => self.close_port(number),
             SwitchCommand::Send(port, frame) => self.write(port, VnetHeader::default(), &frame),
             SwitchCommand::CloseIdentityChannel(number) => self.mirrors.close_channel(number),
