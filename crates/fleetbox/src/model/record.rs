@@ -41,8 +41,10 @@ pub(crate) struct VmRecord {
     pub agent: AgentState,
     /// The raw image that the disk is based on.
     pub image_path: PathBuf,
+    /// Shows, without reading the file, whether the image at `image_path` has changed.
     pub image_stamp: ImageStamp,
     #[serde(deserialize_with = "file_name::read")]
+    /// Identifies the image's content. Caches, such as the one for its extracted kernel, use this as their key.
     pub image_digest: String,
     /// The guest's public host key, which is set before its first boot.
     pub host_key: String,
@@ -88,8 +90,8 @@ pub(crate) struct ImageStamp {
 }
 
 impl VmRecord {
-    /// Whether the guest uses a lean boot, with fleetbox's own init in place of systemd and cloud-init. A fake VM has
-    /// no guest, so it never does.
+    /// Whether the guest uses a lean boot, with fleetbox's own init in place of systemd and cloud-init. A VM of the
+    /// fake backend, which fleetbox's own tests use, has no guest, so it never does.
     pub(crate) fn is_lean(&self) -> bool {
         self.spec.kernel.lean && self.backend.capabilities().guest
     }
@@ -173,6 +175,8 @@ pub(crate) struct Maker {
 
 impl Maker {
     /// Explains why this VMM and host cannot restore a snapshot that `saved` created. Returns `None` if they can.
+    ///
+    /// `machine` is compared last, because a digest cannot tell the user what has changed.
     pub(crate) fn differs(&self, saved: &Maker) -> Option<String> {
         if self.backend != saved.backend {
             Some(format!(

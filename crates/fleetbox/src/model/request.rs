@@ -34,9 +34,10 @@ pub(crate) struct StartRequest {
     pub index: Option<usize>,
     /// The short name of a new VM within its test, such as `web`.
     pub label: Option<Name>,
+    /// All settings of the VM, including defaults.
     pub spec: VmSpec,
-    /// The settings that the caller has set explicitly, such as `kernel.initrd`. In the spec, a default looks the same
-    /// as an explicit request for that value.
+    /// The names of the settings in `spec` that the caller has set explicitly, such as `kernel.initrd`. Only these are
+    /// compared with an existing VM, and `spec` alone cannot tell them from defaults.
     pub given: BTreeSet<String>,
     pub backend: Option<Backend>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -64,7 +65,8 @@ pub(crate) struct StartRequest {
     pub sent: Option<SentFiles>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<MemoryClaim>,
-    /// The files and ports that the caller itself has specified. A remote host is given nothing else.
+    /// The spec as the calling program wrote it. Only the files and ports in this copy are made available to a remote
+    /// host. `spec` may have come back from such a host, which could then name any local file.
     #[serde(skip)]
     pub named: Arc<CallerSpec>,
 }
@@ -160,7 +162,8 @@ pub(crate) struct SentFiles {
     pub files: BTreeMap<PathBuf, SafeFileName>,
     /// The blob that lists the modules for the initramfs, as JSON.
     pub early: Option<SafeFileName>,
-    /// The blob that identifies the builds of the kernel and its modules, as JSON.
+    /// The blob with the build IDs of the kernel and its modules, as JSON. The health check compares them with what the
+    /// guest is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<SafeFileName>,
     /// The modules that the caller adds, by their file names.
@@ -168,7 +171,8 @@ pub(crate) struct SentFiles {
     pub modules: BTreeMap<String, SafeFileName>,
     /// Each of the caller's exposed ports, with the port on the engine's host that forwards to it.
     pub ports: Vec<(u16, u16)>,
-    /// Lists of fixtures, each with the blobs of its packed drives.
+    /// Lists of fixtures (read-only copies of host directories), each with the blobs of its packed drives. The engine
+    /// looks up the list that equals the VM's own.
     pub drives: Vec<(Vec<FixtureSpec>, Vec<SafeFileName>)>,
 }
 

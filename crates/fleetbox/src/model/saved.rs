@@ -16,7 +16,10 @@ use crate::model::spec::Name;
 
 /// Where to save one running VM.
 ///
-/// The directory for these files must already exist. So must `disk` and `spare`, as empty overlays on the same backing
+/// QEMU saves a VM by migrating it to a second VMM, which needs disks of its own but never runs the guest. The *spare*
+/// files are for that VMM.
+///
+/// The directory for all files must already exist. So must `disk` and `spare`, as empty overlays on the same backing
 /// file as the VM's own disk.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SavePlan {
@@ -78,7 +81,7 @@ pub(crate) struct Mount {
 /// The identity that a restored guest gets instead of the one it was saved with.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Identity {
-    /// The token that the snapshot helper in the guest is waiting for.
+    /// The secret by which the snapshot helper in the guest recognizes valid messages.
     pub token: String,
     pub hostname: String,
     pub fqdn: String,
@@ -145,6 +148,7 @@ impl NicIdentity {
     }
 
     fn new(mac: &str, saved_mac: &str, addresses: Vec<AddressIdentity>) -> Self {
+        // The snapshot helper compares these as text with the guest's MAC addresses, in lowercase.
         Self { mac: mac.to_ascii_lowercase(), saved_mac: saved_mac.to_ascii_lowercase(), addresses }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! - *Blocked* addresses are unreachable under every policy, because they lead to the host itself or to its secrets.
 //! - *Private* addresses are reachable, but listing a *public* name in a policy does not grant access to them.
+//!   Otherwise the name's owner could point it at the networks around the host.
 //!
 //! An IPv6 address can embed an IPv4 address, so each check of a guest's destination starts with [`effective_address`].
 
@@ -127,6 +128,7 @@ pub(crate) fn is_public(name: &str) -> bool {
     let is_in_domain = |domain: &str| {
         name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
+    // A name without a dot, such as `db`, only has a meaning on a local network.
     name.contains('.') && !PRIVATE_DOMAINS.into_iter().any(is_in_domain)
 }
 

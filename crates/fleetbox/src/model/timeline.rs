@@ -66,7 +66,7 @@ pub enum TimelineEvent {
         /// A description of why it stopped.
         why: String,
     },
-    /// The VM is being stopped because it is not detached and no process holds it any more.
+    /// The VM is being stopped because no process uses it any more, and it is not detached (set to outlive its users).
     LetGo,
     /// The guest was asked to shut down.
     #[non_exhaustive]

@@ -1,8 +1,8 @@
 //! Lists the systemd units with which distributions maintain themselves, such as package updates and log rotation.
 //!
-//! No test asks for this background work. The health check, which searches a guest's logs for problems, uses the list
-//! to recognize failures of these units. The snapshot helper, which runs in a guest while it is saved and restored,
-//! restarts their timers last, and not at all during a crash test.
+//! No test asks for this background work, and it often needs the internet. So the health check, which searches a
+//! guest's logs for problems, ignores failures of these units. The snapshot helper, which stops a guest's timers while
+//! it is saved, restarts theirs only once the guest is idle, to save CPU time, and not at all during a crash test.
 
 /// A regular expression for the unit names, without `.timer` or `.service`. It must mean the same in Rust, Python and
 /// grep.

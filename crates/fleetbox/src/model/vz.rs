@@ -1,9 +1,10 @@
 //! Defines the protocol between the holder (the process that runs a cluster's VMs) and the VMM of the `vz` backend,
 //! which uses Apple's Virtualization.framework.
 //!
-//! The VMM is a signed copy of the current executable. The holder sends it one [`VzCall`] at a time as a JSON line, and
-//! the VMM makes the framework call and answers with a [`VzReport`]. Because the calls are plain data, the logic that
-//! orders them stays in the holder, and also runs on Linux. Nothing here calls the framework.
+//! The VMM is a copy of the current executable, signed with the entitlement that the framework requires. The holder
+//! sends it one [`VzCall`] at a time as a JSON line, and the VMM makes the framework call and answers with a
+//! [`VzReport`]. Because the calls are plain data, the logic that orders them stays in the holder, and also runs on
+//! Linux. Nothing here calls the framework.
 
 use std::os::fd::RawFd;
 use std::path::PathBuf;
@@ -40,7 +41,7 @@ pub(crate) struct VzConfiguration {
     /// The framework's machine identifier, to which a saved state is tied. If it is empty, the framework generates one.
     pub identifier: Vec<u8>,
     pub loader: VzLoader,
-    /// The URL of the NBD server that provides the root disk.
+    /// The URL of the holder's NBD server, which provides the root disk because the framework cannot read qcow2 files.
     pub disk_url: String,
     /// The other drives, such as the cloud-init seed, which are raw and read-only.
     pub drives: Vec<VzDrive>,
@@ -74,7 +75,8 @@ pub(crate) struct VzDrive {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VzNic {
     pub mac: String,
-    /// The VMM's file descriptor for the NIC's port on the switch. With `None`, the NIC uses the framework's NAT.
+    /// The VMM's file descriptor for the NIC's port on the switch, fleetbox's userspace network. With `None`, the NIC
+    /// uses the framework's NAT.
     pub port_fd: Option<RawFd>,
     pub mtu: u32,
 }
@@ -114,7 +116,9 @@ pub(crate) enum VzCall {
 #[serde(tag = "report", rename_all = "snake_case")]
 pub(crate) enum VzReport {
     Hello {
+        /// The protocol version, which decides whether the holder accepts this VMM.
         wire: u32,
+        /// The VMM's release of fleetbox, for the error if it is not accepted.
         version: String,
     },
     Done,

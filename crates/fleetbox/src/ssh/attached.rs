@@ -45,16 +45,19 @@ fn adjust_request(request: &mut CommandRequest, streams: LocalStreams) {
     let redirection = if streams.merged { " 2>&1" } else { "" };
 
     // The guest agent, which runs commands without SSH, reports every signal by itself, so its commands only need the
-    // redirection.
+    // redirection (`exec` without a program applies it to the shell). `drained` does not matter, because they never
+    // share a connection.
     if let Some(AgentUse::Required(command)) = &mut request.agent {
         command.text.splice(0..0, format!("exec{redirection}\n").into_bytes());
+        // If the CLI is killed, the agent ends the command.
         command.ends_with_caller = true;
         return;
     }
 
     // sshd can only name some signals. So the login shell runs `parent.sh`, which stays as the command's parent and
-    // exits with 128 plus the signal's number. It reads the command from standard input, and gets its length as `$1`.
-    // If the text is cut short, the braces make it a syntax error rather than a different command.
+    // exits with 128 plus the signal's number. It reads the command from standard input, and gets its length as `$1`:
+    // as an argument, the text would make `pgrep -f server` find that parent. If the text is cut short, the braces make
+    // it a syntax error rather than a different command.
     let text = [b"{\n", &request.text[..], redirection.as_bytes(), b"\n}"].concat();
     request.text =
         format!("set -- {}\n{}", text.len(), guest::commands::PARENT.code()).into_bytes();

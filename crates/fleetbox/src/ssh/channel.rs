@@ -37,6 +37,9 @@ pub(crate) struct MessageReader {
 
 impl ProgramChannel {
     /// Starts the command. `program` is its name in errors, and `bytes_max` limits the size of each message.
+    ///
+    /// The program may share an SSH connection with other commands (`spawn_drained`), which saves a login. In return,
+    /// the caller must keep reading its messages.
     pub(crate) async fn open(
         command: &mut Command,
         program: &'static str,

@@ -130,6 +130,7 @@ impl Child {
             Some(stream) => collect(stream, limit, name).await,
             None => Ok(Vec::new()),
         };
+        // Read both streams at once. Otherwise the command could block on the unread one, and never end the other.
         let streams =
             tokio::try_join!(read(stdout, "standard output"), read(stderr, "standard error"));
         if streams.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionLost) {
@@ -151,6 +152,8 @@ impl Child {
         }
         let session = self.session.clone();
         let mark = self.mark.clone();
+        // Sending may open a connection that the session keeps, so it must not belong to the caller's runtime, which
+        // may shut down earlier.
         background::run(async move { signalling::send(&session, &mark, &[signal]).await }).await
     }
 

@@ -95,6 +95,7 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
     let mut config = client::Config::default();
     config.window_size = WINDOW_BYTES;
     config.maximum_packet_size = PACKET_BYTES;
+    // Spread the keepalives so that russh gives up after `silence` in total.
     config.keepalive_interval = Some(silence / (KEEPALIVE_MAX + 1));
     config.keepalive_max = KEEPALIVE_MAX as usize;
     config.nodelay = true;
@@ -108,6 +109,7 @@ fn config(silence: Duration, host_key: Algorithm, is_native: bool) -> Arc<client
             kex::EXTENSION_SUPPORT_AS_CLIENT,
             kex::EXTENSION_OPENSSH_STRICT_KEX_AS_CLIENT,
         ]),
+        // Accept only the pinned key's algorithm. With any other, sshd would present a different key.
         key: Cow::Owned(vec![host_key]),
         cipher: Cow::Owned(ciphers),
         compression: Cow::Borrowed(&[compression::NONE]),
@@ -226,6 +228,8 @@ pub(super) async fn connect(target: &SshTarget) -> Result<Connection> {
 
 /// Dials until sshd accepts the connection. sshd refuses connections while too many logins are in progress
 /// (`MaxStartups`), and for at least 15 seconds after a few quick failures from one address (`PerSourcePenalties`).
+///
+/// Both conditions pass by themselves, so this retries until the caller's time limit ends it.
 async fn dial_until_admitted(target: &SshTarget) -> Result<TcpStream> {
     let mut backoff = Backoff::from_millis(20, 1_000);
     loop {

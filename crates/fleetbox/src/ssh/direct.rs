@@ -105,6 +105,7 @@ pub(super) async fn run(
         Ok(()) => task.drive(&mut control, deadline).await,
         Err(error) => Some(CommandStop::Failed(error)),
     };
+    // The command has exited or is about to be ended, so stop sending its input.
     drop(input_sender);
 
     // Clean up in the guest.
@@ -114,7 +115,8 @@ pub(super) async fn run(
         None if task.output == OutputProgress::CompleteWithoutEof => task.close_channel().await,
         None => {}
     }
-    // This must come before `task` is dropped, which ends the output streams.
+    // The output is only known to be complete if sshd has closed the channel, or if pings have shown that. Otherwise
+    // tell the readers, before dropping `task` ends their streams like a normal end-of-file.
     if !task.closed && task.output != OutputProgress::CompleteWithoutEof {
         lost.store(true, Ordering::Release);
     }
@@ -185,7 +187,8 @@ struct ChannelTask<'a> {
     label: &'a str,
     read: ChannelReadHalf,
     write: Arc<ChannelWriteHalf<Msg>>,
-    /// The command's slot on its connection.
+    /// The command's slot on its connection. Dropping it shuts down a connection that the command has to itself, unless
+    /// `mark_reusable` has recorded that the channel is closed.
     lease: Lease,
     stdout: Sink,
     stderr: Sink,
@@ -343,7 +346,9 @@ impl ChannelTask<'_> {
         self.stderr = Sink::Discard;
         self.held = None;
 
-        // Keep reading the channel while the signals are sent, so that the command is not stuck in a write.
+        // Keep reading the channel while the signals are sent, so that the command is not stuck in a write. The reading
+        // never finishes the `select!`, because the command's children may outlive the channel and still need the
+        // signals.
         let session = self.session;
         let mark = self.mark.clone();
         let first_signal = if kill_at_once { Signal::Kill } else { Signal::Term };
@@ -449,7 +454,8 @@ impl ChannelTask<'_> {
 
     async fn into_result(self) -> Result<CommandEnd> {
         // sshd may send the exit status before the last output. If the connection is lost in between, the truncated
-        // output must not be returned as if it were complete.
+        // output must not be returned as if it were complete. This only concerns collected output, because the reader
+        // of a stream gets its own error.
         let is_truncated = matches!(self.stdout, Sink::Collect { .. })
             && self.output == OutputProgress::Partial
             && !self.closed;

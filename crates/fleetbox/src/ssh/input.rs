@@ -1,4 +1,5 @@
-//! Sends a command's standard input to its SSH channel, from a task of its own.
+//! Sends a command's standard input to its SSH channel. This has a task of its own, because sending waits while the
+//! command reads no input, and its output must still be read meanwhile.
 //!
 //! End-of-file is only sent after all of the input. If reading the input fails, the command sees no end-of-file, so it
 //! cannot mistake a truncated input for a complete one.

@@ -72,6 +72,7 @@ impl KeyPair {
         // Starting a VM reads the same key several times, and decoding takes milliseconds in a debug build.
         static LAST_PARSED: Mutex<Option<KeyPair>> = Mutex::new(None);
         let cached = unpoisoned(&LAST_PARSED).clone();
+        // A key of the wrong kind must miss the cache, so that `decode` refuses it.
         if let Some(cached) = cached
             && cached.private_openssh == private_openssh
             && KeyKind::of(&cached.public_openssh) == kind

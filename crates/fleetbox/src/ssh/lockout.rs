@@ -160,6 +160,7 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
         if !session.is_connected() || !is_blocked(session).await {
             continue;
         }
+        // The port accepts no connection, so the block is in the network rather than in the login.
         let Some(Diagnosis { is_lasting: true, cause }) =
             diagnose(session, LoginStage::Network).await
         else {
@@ -167,6 +168,7 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
         };
         // The block may have ended just before the agent looked.
         if is_blocked(session).await {
+            // All other commands on these connections are stuck too, so make them fail with the same cause.
             session.abort_connections(&cause);
             let error =
                 Error::new(ErrorKind::ConnectionLost, format!("`{label}` lost its connection"));

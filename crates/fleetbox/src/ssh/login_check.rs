@@ -41,6 +41,7 @@ pub(super) async fn start_held(
 ) -> Result<Option<OpenChannel>> {
     let session = session.clone();
     let text = [PREFIX, text].concat();
+    // A task of its own closes the channel even if the caller is cancelled during the check.
     open_in_task(async move {
         let (mut channel, lease) = session.open(wanted).await?;
         let mut received = Vec::new();
@@ -69,6 +70,7 @@ pub(super) async fn run_check(
     received: &mut Vec<ChannelMsg>,
 ) -> Option<Vec<u8>> {
     channel.exec(true, text).await.ok()?;
+    // `PREFIX` reads only one line.
     let check = guest::commands::LOGIN_CHECK.code().replace('\n', "; ") + "\n";
     let mut input = pin!(channel.make_writer());
 

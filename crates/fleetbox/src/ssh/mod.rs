@@ -9,8 +9,8 @@
 //!    `copy` builds its commands in the same way. `attached` adjusts the request for `fleetbox exec`.
 //! 2. `running` starts a background task for the request. [`Child`] is the user's handle to that task, and `channel`
 //!    builds a line protocol on top of it.
-//! 3. The task chooses a transport: the guest `agent`, another process that holds the SSH connection (`kept`), or this
-//!    process's own connection (`direct`).
+//! 3. The task chooses a transport: the guest `agent`, a *keeper*, which is another process that holds the SSH
+//!    connection (`kept`), or this process's own connection (`direct`).
 //! 4. `direct` gets a channel (`open_channel`) from the VM's `session`, a pool that opens a `connection` when it needs
 //!    one and logs in with `keys`. A keeper first runs `login_check`.
 //! 5. `input` sends standard input. Output goes to a `sink`, after `preamble` has removed what the login shell printed.

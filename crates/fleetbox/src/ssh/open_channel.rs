@@ -19,6 +19,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct OpenChannel {
     pub channel: Channel,
+    /// The channel's slot on its connection, which is freed when this is dropped.
     pub lease: Lease,
     /// Messages for the command that were already taken from the channel.
     pub received: Vec<ChannelMsg>,
@@ -61,7 +62,8 @@ pub(super) async fn close(OpenChannel { channel, mut lease, .. }: OpenChannel) {
     close_and_confirm(&write, &mut lease, CLOSE_TIMEOUT).await;
 }
 
-/// Closes a channel, and waits until sshd has seen that.
+/// Closes a channel, and waits until sshd has seen that. Only then is the lease marked as reusable. Without that mark,
+/// a connection that the command had to itself is shut down instead of returning to the pool.
 ///
 /// russh forgets a channel as soon as this side closes it, so sshd's confirmation never reaches us. We send a ping
 /// instead: sshd handles messages in order, so its reply comes after the confirmation.

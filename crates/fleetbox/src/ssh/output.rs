@@ -16,6 +16,7 @@ pub(super) fn failure(label: &str, output: Output) -> Error {
     let stderr_tail = tail(&output.stderr);
     let message = format!("`{label}` ended with {}", output.status);
     let mut error = Error::new(ErrorKind::CommandFailed, message);
+    // The last line becomes the cause in the one-line message. The detail below it is only added if it shows more.
     if let Some(last_line) = stderr_tail.lines().rfind(|line| !line.trim().is_empty()) {
         error = error.because(last_line.trim());
     }

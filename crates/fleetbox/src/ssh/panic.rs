@@ -32,7 +32,8 @@ pub(crate) trait PanicSource: Send + Sync {
     fn mark_guest_alive(&self);
 }
 
-/// Cuts off the session's connections and logins whenever the guest's kernel is dead.
+/// Cuts off the session's connections and logins whenever the guest's kernel is dead. This runs beside a command and
+/// never returns: the cut makes that command fail, and `explain` then puts the panic into its error.
 pub(super) async fn watch(session: &Session) -> ! {
     let Some(console) = session.console() else { std::future::pending::<!>().await };
     loop {

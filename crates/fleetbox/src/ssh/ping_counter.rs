@@ -39,6 +39,7 @@ impl PingCounter {
         let connection = connection.clone();
         let (sender, receiver) = mpsc::channel(1);
         self.replies = Some(receiver);
+        // The command's task drops `next_reply` whenever output arrives. A separate task keeps the ping in flight.
         task::spawn(async move {
             while connection.handle.send_ping().await.is_ok() {
                 if sender.send(()).await.is_err() {

@@ -37,6 +37,7 @@ impl Preamble {
         if let Some(mark_start) = mark_start {
             self.is_over = true;
             self.seen.clear();
+            // The earlier output did not contain the whole mark, so it ends inside this packet.
             let mark_end = mark_start + self.mark.len();
             return data.split_off(mark_end - data_start);
         }

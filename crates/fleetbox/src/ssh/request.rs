@@ -36,7 +36,8 @@ pub(super) struct CommandRequest {
     pub stdout: Sink,
     pub stderr: Sink,
     pub timeout: Option<Duration>,
-    /// Uses a dedicated connection even if no output is streamed.
+    /// Gives the command an SSH connection of its own, as for a copy. By default only commands with streamed output get
+    /// one, because their reader may pause.
     pub alone: bool,
     /// Shares a connection even if output is streamed, because its reader does not pause.
     pub drained: bool,
@@ -47,11 +48,13 @@ pub(super) struct CommandRequest {
 }
 
 impl CommandRequest {
+    /// Sends `bytes` before the command's own input, for shell text that begins by reading code from there.
     pub(super) fn prepend_input(&mut self, bytes: Vec<u8>) {
         let rest = self.input.take().unwrap_or_else(|| Box::new(tokio::io::empty()));
         self.input = Some(Box::new(Cursor::new(bytes).chain(rest)));
     }
 
+    /// Sends `rest` after any input that is known in advance, such as a guest program's source code.
     pub(super) fn append_input(&mut self, rest: Input) {
         self.input = Some(match self.input.take() {
             Some(first) => Box::new(first.chain(rest)),

@@ -68,6 +68,7 @@ impl RunningCommand {
         let (started_sender, started) = oneshot::channel();
         let lost = Arc::new(AtomicBool::new(false));
 
+        // The transcript lists a test's commands for its failure page. *Work* means a command or copy, not a wait.
         let transcript_entry = match session.transcript() {
             Some(transcript) if !request.skips_transcript => {
                 Some(transcript.begin(session.vm(), &request.label).marked_as_work())
@@ -77,6 +78,7 @@ impl RunningCommand {
 
         let task_lost = lost.clone();
         let session = session.clone();
+        // The task must outlive the caller's future and runtime, because it still has to end a dropped command.
         task::spawn_on(background::runtime(), async move {
             let result =
                 dispatch(&session, request, control_receiver, started_sender, &task_lost).await;
@@ -145,6 +147,7 @@ async fn dispatch(
     let label = request.label.clone();
     let mut deadline = pin!(timeout_error(session, &label, request.timeout));
 
+    // The agent comes first, because a command that prefers it falls back to one of the SSH transports below.
     let dialling_agent = async {
         tokio::select! {
             // For most commands `dial_for` returns `None` at once. It is polled first, so that a control message that
@@ -160,7 +163,8 @@ async fn dispatch(
         return unless_panicked(session, &label, Box::pin(command)).await;
     }
 
-    // A keeper dispatches the command again in its own process, so it watches for panics and lockouts there.
+    // A keeper is used if there is one, since it saves a login. It dispatches the command again in its own process, so
+    // it watches for panics and lockouts there. `kept::run` enforces the timeout itself.
     if let Some(keeper) = session.dial_keeper().await? {
         return kept::run(keeper, session, request, (control, started), lost).await;
     }

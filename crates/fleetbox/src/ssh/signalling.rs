@@ -70,12 +70,13 @@ impl CommandMark {
 pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signal]) -> Result<()> {
     // The guest agent, which needs no SSH, is tried first, because it runs the script as root without sudo.
     if let Ok(connection) = agent::dial(session, AGENT_TIMEOUT).await {
+        // Once the agent has answered, its result is final. The script may have run, even if this fails.
         let text = script_for_agent(mark, signals);
         let result = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;
         let output = result.map_err(|e| cannot_stop(session, &e.line()))?;
         return check_script_status(session, &output.status);
     }
-    // If another process keeps the SSH connection open for us, it sends the signals.
+    // If a *keeper*, another process, holds the SSH connection for us, it sends the signals.
     if let Some(keeper) = session.dial_keeper().await? {
         let request = kept::KeeperRequest::Signal(mark.clone(), signals.to_vec());
         return kept::ask(keeper, &request).await.map_err(|e| e.vm(session.vm()));
@@ -85,8 +86,10 @@ pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signa
 
 async fn run_script_over_ssh(session: &Session, text: Vec<u8>) -> Result<()> {
     let opening = async {
+        // Ordinary commands may fill a shared connection, so two of its channels are reserved for this script.
         match open_channel(session, ChannelUse::Reserve, None).await {
-            // This sshd allows fewer channels on a connection than we reserve for, so use a connection of our own.
+            // sshd has refused even a reserved channel, so its `MaxSessions` is below the default. Use a connection of
+            // our own.
             Err(e) if e.kind() == ErrorKind::Connect => {
                 open_channel(session, ChannelUse::Dedicated, None).await
             }
@@ -104,6 +107,7 @@ async fn run_script_over_ssh(session: &Session, text: Vec<u8>) -> Result<()> {
         while let Some(message) = channel.wait().await {
             match message {
                 ChannelMsg::ExitStatus { exit_status } => exit_code = Some(exit_status),
+                // A connection of our own may now return to the pool, instead of being shut down.
                 ChannelMsg::Close => lease.mark_reusable(),
                 _ => {}
             }
@@ -131,6 +135,8 @@ fn check_script_status(session: &Session, status: &ExitStatus) -> Result<()> {
     Err(cannot_stop(session, &reason))
 }
 
+/// The kind is `ConnectionLost` even if processes have merely survived. To callers, that kind means that the command's
+/// outcome is unknown.
 fn cannot_stop(session: &Session, reason: &str) -> Error {
     Error::new(ErrorKind::ConnectionLost, "cannot stop a command").vm(session.vm()).because(reason)
 }

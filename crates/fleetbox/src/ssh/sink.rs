@@ -25,7 +25,7 @@ pub(super) enum Sink {
     },
     /// Keeps the last output, at least `TAIL_BYTES` if there is that much.
     Tail(Vec<u8>),
-    /// Passes the output to a reader that may pause. This needs a dedicated connection.
+    /// Passes the output to a reader. If that reader may pause, the command needs an SSH connection of its own.
     Stream(mpsc::Sender<Bytes>),
 }
 
@@ -46,6 +46,8 @@ impl Sink {
             }
             Sink::Tail(bytes) => {
                 bytes.extend_from_slice(&data);
+                // Trimming moves the whole tail, so wait until there is twice as much instead of trimming for each
+                // packet.
                 if bytes.len() > 2 * TAIL_BYTES {
                     bytes.drain(..bytes.len() - TAIL_BYTES);
                 }

@@ -1,4 +1,5 @@
-//! Records the commands and copies that a test runs in its guests, with their results, for the failure page.
+//! Records the commands and copies that a test runs in its guests, with their results, for the failure page (the HTML
+//! report that a failed test leaves).
 //!
 //! An entry is added when an operation begins, and completed when it ends. Both the number of entries and the output in
 //! each are bounded. Nothing here does I/O.
@@ -128,7 +129,8 @@ impl Transcript {
         self.lock().entries.iter().cloned().collect()
     }
 
-    /// Whether a command or copy is running in any of the VMs.
+    /// Whether a command or copy is running in any of the VMs. The health check before a power cut is skipped then,
+    /// because it would delay a cut that is meant to interrupt that work.
     pub(super) fn has_running_work(&self) -> bool {
         self.lock().entries.iter().any(|entry| entry.is_work && matches!(entry.end, End::None))
     }

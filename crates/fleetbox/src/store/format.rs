@@ -26,7 +26,8 @@ pub(crate) struct Format {
     pub newest: u32,
     /// The kind of error to return for a record that cannot be read.
     pub kind: ErrorKind,
-    /// Converts a record's JSON from the given format to the newest form. It is called for every record.
+    /// Converts a record's JSON from the given format to the newest form. It is called for every record, even in the
+    /// newest format, so it can also remove fields that are no longer used.
     pub upgrade: fn(u32, &mut Value),
 }
 

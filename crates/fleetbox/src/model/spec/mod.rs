@@ -190,6 +190,7 @@ pub(crate) struct VmSpec {
     pub memory_mib: u32,
     pub disk_gib: u32,
     pub nested_virt: bool,
+    /// Whether the disk loses its unflushed writes in a power cut, as a real disk does.
     pub durable: bool,
     /// The *fixtures*, read-only copies of host directories, in the order of their drives.
     pub fixtures: Vec<FixtureSpec>,
@@ -284,6 +285,7 @@ impl VmSpec {
             (self.all_disk_slots() > 0, Capability::Disks),
             (self.hardware.is_special(), Capability::Hardware),
             (self.hardware.gdb, Capability::Debug),
+            // The password is set in order to log in on the console.
             (self.user_data.password.is_some(), Capability::Console),
             (!self.mounts.is_empty(), Capability::Mounts),
         ];
@@ -303,8 +305,8 @@ impl VmSpec {
         u8::try_from(occupied).unwrap_or(u8::MAX).saturating_add(self.disk_slots)
     }
 
-    /// Names the feature that prevents a snapshot of this VM with `disks` attached, or returns `None` if it can be
-    /// saved.
+    /// Names the feature that prevents a snapshot of this VM, or returns `None` if it can be saved. The extra disks are
+    /// an argument, because a running VM may have attached or detached some since it was created with `self.disks`.
     pub(crate) fn unsavable<'a>(
         &self,
         mut disks: impl Iterator<Item = &'a Disk>,
@@ -332,8 +334,8 @@ impl VmSpec {
         self.fixtures.iter().find(|fixture| fixture.guest == MODULES).map(|fixture| &fixture.host)
     }
 
-    /// Yields the indices of the fixtures that the guest mounts, which excludes the empty drives that only reserve a
-    /// place for a later fixture.
+    /// Yields the indices of the fixtures that the guest mounts. That excludes blank ones: the empty drives with which
+    /// a shared snapshot is saved, so that each VM restored from it can put its own fixtures in their place.
     pub(crate) fn mounted_fixtures(&self) -> impl Iterator<Item = usize> {
         let fixtures = self.fixtures.iter().enumerate();
         fixtures.filter(|(_, fixture)| !fixture.is_blank()).map(|(index, _)| index)

@@ -178,6 +178,7 @@ fn encode_part(part: &UserPart) -> String {
         headers.push(format!("Merge-Type: {merge}"));
     }
 
+    // The encoder ends its lines with CRLF, but the rest of this message uses LF.
     let body = BASE64_MIME.encode(&part.content).replace('\r', "");
     format!("--{BOUNDARY}\n{}\n\n{body}", headers.join("\n"))
 }

@@ -50,6 +50,7 @@ impl UserParts {
 pub(crate) struct UserData {
     /// The user data documents as the caller gave them, each in any format that cloud-init accepts.
     pub parts: Vec<String>,
+    /// A document in the role of a cloud provider's defaults, which the user data can override.
     pub vendor_data: Option<String>,
     pub timezone: Option<String>,
     pub locale: Option<String>,
@@ -81,6 +82,7 @@ impl UserData {
         &self,
         read: fn(&mut PartReader, &str) -> Result<Vec<UserPart>>,
     ) -> Result<UserParts> {
+        // The files go into the same seed as the documents, and leave less room for them.
         let file_bytes: usize = self.files.iter().map(|(_, content)| content.len()).sum();
         let mut reader = PartReader::new(file_bytes);
 
@@ -103,6 +105,7 @@ impl UserData {
 
     /// Validates everything except the content of the documents, which [`UserData::read`] only checks for a new VM.
     pub(super) fn check(&self) -> Result<()> {
+        // The JSON form also counts files, settings and escapes. The plain sum only avoids serializing huge documents.
         let bytes: usize = self.parts.iter().chain(&self.vendor_data).map(String::len).sum();
         if bytes > BYTES_MAX || serde_json::json!(self).to_string().len() > BYTES_MAX {
             return Err(too_large());

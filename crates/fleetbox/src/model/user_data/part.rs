@@ -149,6 +149,7 @@ impl PartReader {
         let mut parts = if is_mime {
             self.read_mime_entity(&message, 0)?
         } else {
+            // The document declares no merge type. One is added below if it turns out to contain a cloud-config.
             self.read_part(UserPart { merge: None, ..UserPart::unparsed(&text) }, 0)?
         };
         if parts.is_empty() {
@@ -241,6 +242,7 @@ impl PartReader {
             return Err(Error::refused(message, "merge some of the parts"));
         }
 
+        // A gzip type says nothing about what is inside, so that is detected from the first line below.
         if is_compressed_type(&part.content_type) {
             part.content = unpacked(part.content)?;
             part.content_type = PLAIN.into();
@@ -261,6 +263,7 @@ impl PartReader {
             match &*part.content_type {
                 ARCHIVE => return self.read_archive(&text, depth),
                 CLOUD_CONFIG => part.config = self.read_cloud_config(&text)?,
+                // A template is not YAML until the guest has rendered it.
                 TEMPLATE if text.to_ascii_lowercase().contains("#cloud-config") => {
                     part.config = scan_top_level_keys(&text);
                 }
@@ -388,6 +391,8 @@ fn normalize_type_and_prefix(part: &mut UserPart, text: &str) -> Result<()> {
         }
         return Ok(());
     };
+    // As in cloud-init, the first line also overrules the script type, since other user data is often mislabelled as a
+    // script. Any other declared type is kept.
     if is_untyped || part.content_type == SCRIPT {
         part.content_type = detected_type.into();
     }

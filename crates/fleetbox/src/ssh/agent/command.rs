@@ -135,21 +135,24 @@ pub(in crate::ssh) async fn run(
         Ok(()) = cut_offs.changed() => return Err(connection_lost(session, &label, &cut_offs.borrow())),
     };
 
-    // The command is still running, and must be ended.
+    // The command is still running, and must be ended. Whatever survives the first signal gets `KILL` after a wait.
     let first_signal =
         if matches!(stop, CommandStop::Killed) { Signal::Kill } else { Signal::Term };
     let signals = [first_signal, Signal::Kill];
     if matches!(stop, CommandStop::HungUp) {
-        // Closing the connection makes the agent close the command's pipes, which stops a flood of output at once.
+        // Nobody reads the output any more. Closing the connection makes the agent close the command's pipes, which
+        // stops a flood of output at once, but then no exit status can arrive.
         drop((receiver, writer));
         signalling::send(session, &mark, &signals).await?;
         return Err(connection_lost(session, &label, "its output is not being read"));
     }
     lost.store(false, Ordering::Release);
+    // From here on the output is discarded, so that a paused reader or a full sink cannot hold up the exit status.
     receiver.stdout = Sink::Discard;
     receiver.stderr = Sink::Discard;
     let status = end_and_wait(&mut receiver, signalling::send(session, &mark, &signals)).await;
     match (stop, status) {
+        // After a timeout or too much output, that error is the result. The status would only show our own signal.
         (CommandStop::Failed(error), _) => Err(error),
         (_, Ok(status)) => Ok(command_end(status, receiver, lost)),
         (_, Err(error)) => Err(connection_lost(session, &label, &error.line())),

@@ -83,6 +83,7 @@ pub(in crate::ssh) async fn dial_for(
     session: &Session,
     usage: &mut Option<AgentUse>,
 ) -> Result<Option<(AgentConnection, AgentCommand)>> {
+    // The guest is on another host. `usage` stays in the request, and that host connects to the agent.
     if session.target().is_none() {
         return Ok(None);
     }
@@ -99,6 +100,8 @@ pub(in crate::ssh) async fn dial_for(
                     was_missed.store(false, Ordering::Relaxed);
                     Ok(Some((connection, command)))
                 }
+                // Only silence is a reason to try SSH. `dial` has already retried transient errors, so any other error
+                // is final, such as a VM that has stopped.
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
                     log::info!("using SSH instead: {}", error.line());
                     was_missed.store(true, Ordering::Relaxed);
@@ -107,6 +110,7 @@ pub(in crate::ssh) async fn dial_for(
                 Err(error) => Err(error),
             }
         }
+        // The agent does not run this command, but may still be asked why SSH fails.
         other => {
             *usage = other;
             Ok(None)

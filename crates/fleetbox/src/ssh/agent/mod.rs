@@ -79,7 +79,8 @@ pub(crate) async fn answers(session: &Session, timeout: Duration) -> bool {
 }
 
 /// Returns the guest's boot ID, if the boot has finished or finishes within a few seconds. Reaching emergency mode
-/// counts as finishing.
+/// counts as finishing. Callers poll this to wait for a boot without SSH, and the ID tells a new boot from the one
+/// before a reboot.
 pub(crate) async fn finished_boot_id(session: &Session) -> Result<String> {
     let mut command = Command::script(session, guest::agent::BOOT_ENDED);
     command.via(Via::Agent).sudo().for_fleetbox().output_limit_bytes(BOOT_ID_BYTES_MAX);

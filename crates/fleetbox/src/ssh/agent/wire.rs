@@ -48,6 +48,8 @@ impl StartFrame<'_> {
             self.terminal.map_or_default(|terminal| size_text(terminal.columns, terminal.rows));
         let input = if self.has_input { "input" } else { "" };
         let fields = [self.user, self.login, term, &size, input];
+        // NUL separates the fields. The two shell texts need no check here: `on_hang_up` is fleetbox's own, and `text`
+        // was checked when the command was built.
         if fields.iter().any(|field| field.contains('\0')) {
             return Err(Error::refused("a user or terminal name contains NUL", "remove it"));
         }
@@ -94,6 +96,7 @@ pub(super) enum AgentReply {
 pub(super) fn take_reply(received: &mut BytesMut) -> Result<Option<AgentReply>> {
     let Some(head) = received.first_chunk() else { return Ok(None) };
     let PartHead { kind, length } = PartHead::decode(*head).map_err(|_| invalid_reply())?;
+    // Refuse an oversized frame before waiting for its content, or the guest could make us buffer all of it.
     if length > PIECE_BYTES {
         return Err(invalid_reply());
     }
@@ -102,6 +105,7 @@ pub(super) fn take_reply(received: &mut BytesMut) -> Result<Option<AgentReply>> 
     }
     received.advance(HEAD_BYTES);
     let content = received.split_to(length).freeze();
+    // `label` shortens the guest's text and escapes its control characters.
     Ok(Some(match kind {
         b'H' if content == PROTOCOL => AgentReply::Greeting,
         b'U' => AgentReply::UnknownUser(label(&content, CAUSE_CHARS)),

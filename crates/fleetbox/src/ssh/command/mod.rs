@@ -311,6 +311,7 @@ impl Command {
             Some(Stdio::Null) => Sink::Discard,
             _ => Sink::Collect { bytes: Vec::new(), limit },
         };
+        // `false`: only `spawn` can pipe standard input.
         let request = self.request(sink(self.stdout), sink(self.stderr), false)?;
         let ended = RunningCommand::start(&self.session, request).ended().await?;
         Ok(Output { status: ended.status, stdout: ended.stdout, stderr: ended.stderr })
@@ -332,6 +333,8 @@ impl Command {
     /// ```
     pub async fn run(&mut self) -> Result<Output> {
         let output = self.collect().await?;
+        // Unlike `output`, this needs no probe of the working directory. A failed `cd` is an error here anyway, which
+        // quotes the shell's message.
         if output.status.success() {
             return Ok(output);
         }
@@ -373,6 +376,8 @@ impl Command {
             .vm(self.session.vm())
             .because(&output::tail(&ended.stderr))
             .hint("use a working directory that exists in the guest, and that the user may enter")),
+            // The directory can be entered, or the probe itself has failed. Either way, the command's own status
+            // stands.
             _ => Ok(()),
         }
     }
@@ -468,7 +473,8 @@ fn bytes(text: impl AsRef<OsStr>) -> Vec<u8> {
     text.as_ref().as_bytes().to_vec()
 }
 
-/// Runs a script that waits for the guest to settle. If that takes longer than `limit`, this only logs a warning.
+/// Runs a script that waits for the guest's background work, such as the rest of its boot. The guest is usable without
+/// that, so the exit status is ignored, and exceeding `limit` only logs a warning.
 pub(crate) async fn settle(session: &Session, script: &str, limit: Duration) -> Result<()> {
     match Command::shell(session.clone(), script).timeout(limit).output().await {
         Err(e) if e.kind() == ErrorKind::TimedOut => {

@@ -11,6 +11,7 @@ impl Command {
     /// Runs a shell script. The caller adds its arguments.
     pub(crate) fn script(session: &Session, script: Script) -> Self {
         let mut command = Self::shell_for(session, script);
+        // The final `sh` becomes `$0`, so that the caller's arguments begin at `$1`.
         command.args(["-c", &script.code(), "sh"]);
         command
     }
@@ -19,7 +20,8 @@ impl Command {
     /// on standard input, so the script cannot have any other input.
     pub(crate) fn hidden_script(session: &Session, script: Script, arguments: &[&str]) -> Self {
         let words: Vec<_> = arguments.iter().map(|word| shell_word(word)).collect();
-        // The braces make the shell read the whole text before any of it runs.
+        // The braces make the shell read the whole text before any of it runs. `delivery` is what the command gets
+        // first on standard input.
         let text = format!("set -- {}\n{{\n{}\n}} </dev/null\n", words.join(" "), script.code());
         Self { delivery: text.into_bytes(), ..Self::shell_for(session, script) }
     }
@@ -31,6 +33,8 @@ impl Command {
 
     /// `settings` is Python code that defines global variables for the program.
     pub(crate) fn python_with(session: &Session, program: &PythonProgram, settings: &str) -> Self {
+        // `guest::PYTHON` finds the interpreter, and gives it the one line `bootstrap`. That line reads the program
+        // from standard input (`delivery.input`), and leaves any further input to the program.
         let delivery = program.delivery(settings, guest::CACHE_DIR);
         let mut command =
             Self { delivery: delivery.input, ..Self::shell_for(session, program.main) };
@@ -38,8 +42,9 @@ impl Command {
         command
     }
 
-    /// Connects to a program that was already running when the guest's snapshot was taken. The program listens on a
-    /// FIFO in `directory`, and takes over this command's standard input and output.
+    /// Connects to a program that was already running when the guest's snapshot was taken, instead of starting it again
+    /// in the restored VM. The program listens on a FIFO in `directory`, and takes over this command's standard input
+    /// and output.
     pub(crate) fn handover(session: &Session, directory: &str) -> Self {
         let mut command = Self::script(session, guest::handover::CALL);
         command.arg(directory).sudo().prefer_agent();

@@ -69,6 +69,8 @@ impl Command {
             ));
         }
 
+        // The transport is only chosen later, so the request carries the text for SSH and, in `agent`, any text for the
+        // agent. `alone` and `drained` force a dedicated or a shared connection, and callers may set them later.
         Ok(CommandRequest {
             text,
             agent: self.agent_use(&mark, &redirections)?,
@@ -110,6 +112,7 @@ impl Command {
             let hint = "give a user's name, or `#` and a UID";
             return Err(self.invalid("has an empty user name", hint));
         }
+        // The shell's `exec` could take a leading hyphen for one of its own options.
         if let Program::Exec(words) = &self.program
             && (words[0].is_empty() || words[0].starts_with(b"-"))
         {
@@ -148,13 +151,17 @@ impl Command {
         let has_agent = agent_check.is_ok();
 
         Ok(match (self.purpose, self.session.via()) {
+            // fleetbox's own commands must work whatever a test has done to SSH and sudo. They try the agent first, and
+            // fall back to SSH.
             (Purpose::Fleetbox, _) if has_agent => {
                 Some(AgentUse::Preferred(command_as(AgentUser::Fleetbox)))
             }
+            // The caller has asked for the agent, so there is no fallback.
             (Purpose::User | Purpose::Poll, Via::Agent) => {
                 agent_check.map_err(|e| e.vm(self.session.vm()))?;
                 let user = match (&self.user, self.wrapper) {
-                    // A wrapper needs root, and passes the user on.
+                    // A wrapper, which runs the command in a container, needs root (`AgentUser::Fleetbox`). It gets the
+                    // user as an option.
                     (_, Some(_)) => AgentUser::Fleetbox,
                     (Some(user), None) => AgentUser::Other(user.clone()),
                     (None, None) => AgentUser::Login,
@@ -163,6 +170,7 @@ impl Command {
             }
             // The command goes over SSH, and the agent is only asked for the cause if SSH fails.
             (Purpose::User, Via::Ssh) if has_agent => Some(AgentUse::ToExplain),
+            // SSH alone: there is no agent, or the command polls a booting guest, which a diagnosis would slow down.
             _ => None,
         })
     }
@@ -225,6 +233,7 @@ impl Command {
         }
         let user = match self.user.as_deref() {
             Some(ROOT) => Some("0:0"),
+            // `#UID` is sudo's syntax. The wrapper takes a plain number.
             Some(user) => Some(user.trim_start_matches('#')),
             None => self.wrapped_user.as_deref(),
         };

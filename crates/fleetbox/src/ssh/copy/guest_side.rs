@@ -1,6 +1,7 @@
 //! Builds the command that runs the guest's side of a copy, and checks the guest path.
 //!
-//! The commands run the scripts in `guest/copy/`, which resolve the path as `cp` would and then run tar.
+//! The commands run the scripts in `guest/copy/`, which resolve the path as `cp` would and then run tar. `receive` and
+//! `send` are named from the guest's point of view.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -42,10 +43,12 @@ pub(super) fn receive(
 ) -> Command {
     let is_exact = placement == CopyPlacement::Exact;
     let mut command = script(session, if is_exact { RECEIVE_EXACTLY } else { RECEIVE }, guest);
-    // With an empty base name, the script appends nothing to the destination.
+    // Like `cp`, the script appends the base name if the destination is a directory. An exact copy goes to `guest`
+    // itself, so it passes an empty name.
     let base_name = if is_exact { None } else { source.base() };
     command.arg(OsStr::from_bytes(base_name.unwrap_or_default()));
     command.arg(if source.kind == CopyKind::Dir { "d" } else { "f" });
+    // A directory's archive contains only what is inside it, so its own mode and time are passed here.
     command.args([format!("{:o}", source.mode), source.mtime.to_string()]);
     command
 }

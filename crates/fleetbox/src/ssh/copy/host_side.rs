@@ -46,7 +46,8 @@ pub(super) fn check(host: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks the destination of an exact copy, and creates its parents.
+/// Checks the destination of an *exact* copy, and creates its parents. Such a copy ends up at `host` itself, even if
+/// that is a directory, so a link there, which would lead it elsewhere, is refused.
 pub(super) fn prepare_exact(host: &Path) -> Result<()> {
     // `components` removes a trailing slash, which would make the kernel follow the link.
     if host.components().as_path().is_symlink() {
@@ -121,7 +122,8 @@ pub(super) fn for_dir(host: &Path, base: Option<&OsStr>) -> Result<TargetDir> {
         CopyTarget::at_path(host.to_owned())?
     };
 
-    // Something may already have this name. Opening it with `DIR_FLAGS` only succeeds if it is a real directory.
+    // Something may already have this name. Opening it with `DIR_FLAGS` only succeeds if it is a real directory. A new
+    // directory is private for now, and gets the source's mode once it is filled.
     let CopyTarget { dir, name, path } = target;
     let made = match fs::mkdirat(&dir, &name, Mode::RWXU) {
         Ok(()) => true,

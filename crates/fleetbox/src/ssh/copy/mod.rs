@@ -132,6 +132,7 @@ pub(crate) async fn copy_to(
         running.send(Control::End);
     }
 
+    // Wait even after a failure, so that the guest's side has cleaned up when this returns.
     let ended = running.ended().await;
     let copied = match packed {
         Ok(skipped) => check_guest_status(&action, session, &ended?).map(|()| skipped),
@@ -139,6 +140,7 @@ pub(crate) async fn copy_to(
         Err(PackFailure::Closed) => {
             check_guest_status(&action, session, &ended?).map(|()| Skipped::default())
         }
+        // A host file could not be read. The guest's result would only show that we have ended it.
         Err(failure) => Err(failure.into_error(&action).vm(session.vm())),
     };
     let skipped = copied.map_err(|e| note_partial_copy(e, kind, "the guest"))?;
@@ -162,6 +164,8 @@ fn copy_request(
     stdout: Sink,
 ) -> Result<CommandRequest> {
     let request = command.request(stdout, Sink::Tail(Vec::new()), input.is_some())?;
+    // A copy can pause for any time, so it gets a connection of its own (`alone`), and occupies none of the channels
+    // that other commands share.
     Ok(CommandRequest { label: action.to_owned(), input, alone: true, ..request })
 }
 

@@ -90,8 +90,9 @@ impl PackFailure {
     }
 }
 
-/// Writes the whole archive to `stream`, and returns the entries that it had to skip. `supports_sparse` tells whether
-/// the guest's tar can read sparse files.
+/// Writes the whole archive to `stream`, and returns the sockets, pipes and devices that it had to skip.
+/// `supports_sparse` tells whether the guest's tar can read sparse files. It runs a command there, so it is only called
+/// for a file with large holes.
 pub(super) fn pack(
     source: &CopySource,
     stream: impl Write,
@@ -218,6 +219,7 @@ fn header(kind: EntryType, metadata: &Metadata, size: u64) -> Header {
     header.set_entry_type(kind);
     header.set_mode(mode(metadata));
     header.set_mtime(mtime(metadata));
+    // Owners are not copied. The guest's tar ignores these fields.
     header.set_uid(0);
     header.set_gid(0);
     header.set_size(size);
@@ -233,11 +235,13 @@ fn append(
     data: impl Read,
     path: &Path,
 ) -> std::result::Result<(), PackFailure> {
+    // Appending both reads the file and writes to the guest. A broken pipe can only come from the writing.
     let failed = |e: io::Error| match e.kind() {
         io::ErrorKind::BrokenPipe => PackFailure::Closed,
         _ => read_failure(path, e),
     };
-    // The tar crate's own functions would normalise names, but `a//b` and `./a` must stay as they are.
+    // The tar crate's own functions would normalise paths, but a link's target such as `a//b` or `./a` must stay as it
+    // is.
     set_name(archive, EntryType::GNULongName, &mut header.as_old_mut().name, name)
         .map_err(failed)?;
     if let Some(target) = target {

@@ -106,7 +106,8 @@ async fn wait_for_both_sides(
         unpacked = &mut unpacking => unpacked?,
         () = &mut deadline => {
             // A blocking thread cannot be cancelled. But ending the guest's side ends the stream, and with it the
-            // unpacking, so an incomplete archive is only a result of the timeout.
+            // unpacking, so an incomplete archive is only a result of the timeout. A complete one is no success either,
+            // because the guest's exit status is now unknown.
             drop(running);
             return match unpacking.await? {
                 Ok(_) | Err(UnpackFailure::Incomplete(_)) => {
@@ -136,6 +137,8 @@ async fn wait_for_both_sides(
             });
         }
     };
+    // The guest's error comes first, because it explains an incomplete archive. `kind` only decides whether the error
+    // says that a partial directory remains. If it is unknown, `File` leaves that note out.
     let kind = unpacked.as_ref().map_or(CopyKind::File, |unpacked| unpacked.files.kind());
     check_guest_status(action, session, &ended)
         .map_err(|e| note_partial_copy(e, kind, "the host"))?;

@@ -13,7 +13,8 @@ use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 /// The size of a block in an archive. Extents are aligned to it.
 const BLOCK_BYTES: u64 = 512;
-/// After this many extents, the rest of the file becomes one extent, holes included.
+/// After this many extents, the rest of the file becomes one extent, holes included. That bounds the list, which is
+/// built in memory.
 const EXTENTS_MAX: usize = 100_000;
 
 /// A range of a file that contains data.
@@ -87,6 +88,7 @@ fn data_extents(file: &File, size: u64) -> io::Result<Vec<DataExtent>> {
     let mut extents: Vec<DataExtent> = Vec::new();
     let mut end = 0;
     while end < size {
+        // Round the start down and the end up to whole blocks. That only adds zeros from the neighbouring holes.
         let start = match seek(file, SeekFrom::Data(end)) {
             Ok(start) if start < size => start / BLOCK_BYTES * BLOCK_BYTES,
             // There is no more data, or only beyond `size` because the file has grown.

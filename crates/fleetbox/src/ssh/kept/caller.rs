@@ -83,8 +83,9 @@ pub(in crate::ssh) async fn run(
         checks_login: request.checks_login,
     };
 
-    // Sending and receiving run at the same time, and share the input window and the `stopping` flag. Normally the
-    // receiving side finishes first, with the keeper's last message. Write errors are ignored, because the receiving
+    // Sending and receiving run at the same time. They share the *input window*, with one permit for each piece of
+    // input that the keeper has room for, and the `stopping` flag. Normally the receiving side finishes first, with the
+    // keeper's last message, which it still waits for after a stop. Write errors are ignored, because the receiving
     // side then fails too, and knows why.
     let input_window = Semaphore::new(INPUT_WINDOW_PIECES);
     let stopping = SetOnce::new();
@@ -108,8 +109,9 @@ pub(in crate::ssh) async fn run(
         receive_replies(&mut *reader, &mut stdout, &mut stderr, started, &input_window, &stopping);
     let received = tokio::select! {
         received = receiving => received,
-        // Either the keeper did not confirm a stop in time, or `send_stop` has left a hang-up to a local keeper.
-        // `Child::hang_up` discards the result, so the error is harmless in that case.
+        // Either the keeper did not confirm a stop in time, or `send_stop` has left a hang-up (a stop because nobody
+        // reads the output) to a local keeper. `Child::hang_up` discards the result, so the error is harmless in that
+        // case.
         () = sending => Err(not_responding()),
     };
 
@@ -123,6 +125,7 @@ pub(in crate::ssh) async fn run(
         KeeperOutcome { status: Err(error), is_cut: true }
     });
     lost.store(outcome.is_cut, Ordering::Release);
+    // The keeper knows nothing of the timeout, and reports only how the command ended after our request.
     if let Some(error) = timed_out {
         return Err(error);
     }

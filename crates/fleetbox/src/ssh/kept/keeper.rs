@@ -101,10 +101,12 @@ pub(crate) async fn serve(
                 is_input_unfinished.store(false, Ordering::Release);
                 break;
             }
+            // If the command takes no more input, nothing is acknowledged, so the caller soon stops sending.
             if stdin_sender.send(piece).await.is_ok() {
                 taken_pieces.add_permits(1);
             }
         }
+        // This ends the command's input. Its output must still be relayed, so do not finish the `select!` below.
         drop(stdin_sender);
         std::future::pending().await
     };
@@ -190,8 +192,9 @@ async fn send_in_pieces(writer: &mut dyn KeeperWriter, kind: u8, bytes: &[u8]) -
     Ok(())
 }
 
-/// Returns the sink for one output stream, and the queue that gets its packets. Only a stream's queue is ever used. A
-/// `drained` command shares its connection with others, so it gets a longer queue.
+/// Returns the sink for one output stream, and the queue that gets its packets. Only a stream's queue is ever used.
+/// `drained` is the caller's promise to read without pause. Such a command shares its connection with others, so it
+/// gets a longer queue.
 fn create_sink(kind: &SinkKind, drained: bool) -> (Sink, mpsc::Receiver<Bytes>) {
     let backlog = if drained { SHARED_BACKLOG_PACKETS } else { BACKLOG_PACKETS };
     let (sender, receiver) = mpsc::channel(backlog);

@@ -80,7 +80,9 @@ pub(super) enum KeeperRequest {
         /// serve such a VM.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         agent: Option<Box<AgentUse>>,
+        /// The unique value in the command's environment by which signals find its processes.
         mark: CommandMark,
+        /// Removes what the login shell prints before the command starts.
         preamble: Preamble,
         label: String,
         /// The terminal's type, columns and rows.
@@ -88,9 +90,12 @@ pub(super) enum KeeperRequest {
         has_input: bool,
         /// For standard output and standard error.
         sinks: [SinkKind; 2],
+        /// Requests an SSH connection for this command alone, even if no output is streamed.
         alone: bool,
+        /// Promises that streamed output is read without pause, so that the command can share a connection.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         drained: bool,
+        /// Makes the keeper log in again if the user's groups or limits may have changed since its login.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         checks_login: bool,
     },
@@ -100,8 +105,8 @@ pub(super) enum KeeperRequest {
     DropSilent(Duration),
 }
 
-/// The kind of the caller's `Sink`. The keeper uses the same kind, so that only real streams take a dedicated
-/// connection.
+/// What the caller does with an output stream. All output reaches the caller in the same way, but the keeper uses the
+/// same kind of `Sink`, so that only a `Stream`, whose reader may pause, takes an SSH connection of its own.
 #[derive(Serialize, Deserialize)]
 pub(super) enum SinkKind {
     Discard,

@@ -37,14 +37,16 @@ pub(in crate::ssh) async fn dial(path: &Path) -> Option<KeeperStream> {
 }
 
 /// Serves one connection to the keeper. Returns false if the caller sent no greeting, as when it only checks whether
-/// the keeper is alive.
+/// the keeper is alive. Such a connection does not postpone the exit of an idle keeper.
 pub(crate) async fn serve(session: Session, caller: UnixStream) -> bool {
     let (mut reader, mut writer) = wire(caller);
     if reader.receive().await.is_err() {
         return false;
     }
     drop(send_json(&mut *writer, &()).await);
+    // An idle SSH connection can die without being closed. The request would hang on it, so it gets a new one instead.
     session.drop_silent_connections(PING_TIMEOUT).await;
+    // A command's own failure is sent to the caller. An error here means that the caller is gone or broke the protocol.
     drop(super::serve(&session, &mut *reader, &mut *writer).await);
     true
 }

@@ -177,7 +177,8 @@ impl Session {
         Error::new(ErrorKind::NotRunning, "this VM handle was closed").vm(self.vm())
     }
 
-    /// Shuts down the unused connections on which the guest does not answer a ping within `limit`.
+    /// Shuts down the unused connections on which the guest does not answer a ping within `limit`, so that the next
+    /// command logs in again instead of hanging on one of them.
     pub(crate) async fn drop_silent_connections(&self, limit: Duration) {
         // With a keeper, the connections to check are the keeper's.
         if let Ok(Some(keeper)) = self.dial_keeper().await {
@@ -199,7 +200,8 @@ impl Session {
     /// Records the output of a login check on `connection`, and returns whether a command may run there. That output is
     /// the status of the guest files that decide a login's groups, limits and environment.
     ///
-    /// If the files have changed since the previous check, or could not be read, all open connections become stale.
+    /// sshd reads them only at login. So if they have changed since the previous check, or could not be read, all open
+    /// connections become *stale*: their running commands continue, but new ones need a new login.
     pub(super) fn is_login_current(
         &self,
         connection: &Connection,
@@ -208,6 +210,7 @@ impl Session {
         let mut last_status = unpoisoned(&self.inner.login_file_status);
         let has_changed = match (&*last_status, &file_status) {
             (_, None) => true,
+            // The first check has nothing to compare with, and only sets the baseline.
             (None, Some(_)) => false,
             (Some(last), Some(current)) => last != current,
         };
@@ -305,6 +308,7 @@ impl Session {
     fn disconnect(&self, close: bool, reason: Option<&str>) {
         // A login checks `closed` and joins the pool under this lock, so it is either abandoned or aborted below.
         let mut connections = unpoisoned(&self.inner.connections);
+        // A reset leaves the value as it is, but the write still wakes the logins in progress.
         self.inner.closed.send_modify(|closed| *closed |= close);
 
         let reason = reason.unwrap_or("this process closed the connection");

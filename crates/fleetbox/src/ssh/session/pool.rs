@@ -85,7 +85,8 @@ impl Session {
             let lease = self.lease(wanted).await?;
             match lease.connection.handle.channel_open_session().await {
                 Ok(channel) => return Ok((channel, lease)),
-                // This sshd may allow fewer channels on a connection than the default, so stop sharing.
+                // This sshd may allow fewer channels on a connection than the default. A `Drained` command may keep its
+                // channel for a long time, so it stops sharing instead of retrying like the others.
                 Err(russh::Error::ChannelOpenFailure(_)) if wanted == ChannelUse::Drained => {
                     wanted = ChannelUse::Dedicated;
                 }
@@ -132,7 +133,8 @@ impl Session {
         };
 
         let mut free_slot = self.find_slot(wanted).await;
-        // If many commands find no slot at once, only one of them logs in, and the others then share its connection.
+        // If many commands find no slot at once, only one of them logs in, and the others then share its connection. A
+        // dedicated connection cannot be shared, so those logins do not wait for each other here.
         let mut _connecting = None;
         if free_slot.is_none() && wanted != ChannelUse::Dedicated {
             _connecting = Some(self.inner.connecting.lock().await);
@@ -168,7 +170,8 @@ impl Session {
         let connection = {
             let mut connections = unpoisoned(&self.inner.connections);
             let is_stale = |c: &Connection| c.is_stale.load(Ordering::Relaxed);
-            // A stale connection stays in the pool until its last command ends.
+            // A connection is *stale* if the user's groups or limits may have changed since its login. It gets no new
+            // commands, but stays in the pool until its last command ends.
             connections.retain(|c| {
                 let is_obsolete = c.is_closed() || (is_stale(c) && c.is_unused());
                 !is_obsolete
@@ -179,7 +182,9 @@ impl Session {
                 return current.find_map(|c| try_take_slot(c, wanted));
             }
 
-            // Choose the connection with the most free slots, because many commands may be ended at once.
+            // Choose the connection with the most free slots, because many commands may be ended at once. A stale one
+            // will do for sending signals. If it is full, the wait is short, since only short commands take reserved
+            // slots.
             let shared = connections.iter().filter(|c| !c.is_dedicated.load(Ordering::Relaxed));
             shared.max_by_key(|c| c.slots.available_permits())?.clone()
         };

@@ -133,7 +133,7 @@ struct UnpackProgress {
     /// error.
     skipped: Skipped,
     /// Both kinds of entries that were left out, by name, each with its target if it is a symbolic link. A later hard
-    /// link to one of them is left out too. This holds at most as many entries as the report lists.
+    /// link to one of them is left out too. To bound memory, this holds at most as many entries as the report lists.
     omitted: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The permission bits that new files of this process do not get (umask(2)).
     mask: Mode,

@@ -21,7 +21,8 @@ pub(in crate::ssh::copy) struct PendingFile {
 
 impl PendingFile {
     pub(super) fn create(target: CopyTarget) -> UnpackResult<(Self, File)> {
-        // The name cannot be guessed, and an existing file is never opened.
+        // The name cannot be guessed, and an existing file is never opened. The file is private until its content is
+        // written, and then gets the source's mode.
         let random = random::hex::<8>().map_err(UnpackFailure::Destination)?;
         let temporary = format!(".fleetbox-{random}");
         let file = fs::openat(&target.dir, &temporary, CREATE_FLAGS, Mode::RUSR | Mode::WUSR)

@@ -43,7 +43,8 @@ pub(super) struct DestinationTree {
     /// The device and inode numbers of the files and links that this copy has created. `None` if it has created the
     /// root, which then contains no others.
     created_files: Option<HashSet<(i128, u64)>>,
-    /// The hashes of the paths of those files and links, exactly as the guest spells them.
+    /// The paths of those files and links, exactly as the guest spells them, by which `replace` detects a
+    /// case-insensitive file system. Only hashes are kept, since the guest can send very many long paths.
     created_path_hashes: HashSet<u64>,
 }
 
@@ -90,6 +91,7 @@ impl DestinationTree {
         let entry_path = entry.path_bytes().into_owned();
         let names = components(&entry_path)?;
         let kind = entry.header().entry_type();
+        // A pax global header describes the archive, and is not a file.
         if kind == EntryType::XGlobalHeader {
             return Ok(());
         }
@@ -308,6 +310,7 @@ impl DestinationTree {
             if let Some(attributes) = level.attributes {
                 attributes.apply(&self.current).map_err(|e| self.failed(&level.name, e))?;
             }
+            // Only the root and the current directory are kept open, so the parent is opened again from the root.
             let names = self.levels.iter().map(|level| level.name.as_slice());
             self.current = self.walk(names).map_err(|e| self.failed(b"", e))?;
         }
