@@ -1,5 +1,6 @@
 //! Reads and writes `given-code.json`, which records the builds of the kernel and modules that the caller supplied for
-//! a VM. The health check compares them with the builds that the guest is really running.
+//! a VM. The health check compares them with the builds that the guest is really running, by their build IDs, to notice
+//! a test that exercises other code than the caller intended.
 
 use serde::{Deserialize, Serialize};
 

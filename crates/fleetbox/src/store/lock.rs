@@ -85,7 +85,8 @@ pub(crate) fn try_lock(path: &Path) -> Result<Option<Lock>> {
 }
 
 /// Takes a shared lock on an existing file without waiting. Returns `None` if the file is locked exclusively, or has
-/// just been removed.
+/// just been removed. Unlike `share`, this never creates or removes the file, so it also suits a file that contains
+/// data, such as a snapshot's memory.
 pub(crate) fn try_share(path: &Path) -> Result<Option<Lock>> {
     let file = nofollow::open_file(path, OFlags::RDONLY).map_err(|e| Error::io("open", path, e))?;
     match file.try_lock_shared() {
@@ -160,7 +161,7 @@ pub(crate) fn share(path: &Path) -> Result<FileShare> {
 }
 
 /// Whether any process holds a share in the file. If none does, the file is removed. A file that this process may not
-/// open is assumed to be in use.
+/// open cannot be tested. It is assumed to be in use, so that nothing is taken away from a live process.
 pub(crate) fn is_shared(path: &Path) -> Result<bool> {
     let file = match absent_is_none(nofollow::open_file(path, OFlags::RDWR)) {
         Ok(Some(file)) => file,

@@ -37,7 +37,8 @@ impl Reservation {
     }
 }
 
-/// Takes a share in a reservation, and creates the reservation if it does not exist.
+/// Takes a share in a reservation, and creates the reservation if it does not exist. This takes no memory lock: the
+/// holder calls it to join a reservation that its VM's start has already made.
 pub(crate) fn hold(path: &Path, memory_mib: u32, cpus: u32) -> Result<Reservation> {
     let share = lock::share(path)?;
     let length = share.file().metadata().map_err(|e| Error::io("inspect", path, e))?.len();
@@ -151,6 +152,8 @@ impl Ledger {
         self.promises.iter().any(|promise| promise.cluster == *cluster && promise.vm == *vm)
     }
 
+    /// Makes a new reservation. The caller has checked against this ledger that the VM fits, and the ledger's lock
+    /// keeps another start from taking the same memory in between.
     pub(crate) fn reserve(
         &self,
         cluster: &Name,
@@ -165,7 +168,8 @@ impl Ledger {
     /// exists.
     ///
     /// A *claim* reserves memory for a start that has chosen this host but has not arrived yet. It is stored as a
-    /// reservation whose cluster and VM are both called `name`.
+    /// reservation whose cluster and VM are both called `name`. The start cancels it on arrival, or its own claim would
+    /// count against it.
     pub(crate) fn take_claim(&mut self, name: &Name) -> Result<u64> {
         let is_claim =
             |promise: &ActiveReservation| promise.cluster == *name && promise.vm == *name;

@@ -31,7 +31,8 @@ impl ImageStamp {
 pub(crate) fn relocate_image(state_dir: &Path, path: &mut PathBuf, stamp: &ImageStamp) {
     let Some(local_copy) = counterpart(state_dir, path, Paths::images) else { return };
     // If only a VM was copied here, the local image with the same name may be a different file. So keep the recorded
-    // path while it still exists, unless the local image has the recorded stamp.
+    // path while it still exists, unless the local image has the recorded stamp. If the recorded path is gone, the
+    // local image is the only candidate, and a start checks its stamp before using it.
     if !path.exists() || ImageStamp::of(&local_copy).is_ok_and(|local| local.matches(stamp)) {
         *path = local_copy;
     }
@@ -39,7 +40,8 @@ pub(crate) fn relocate_image(state_dir: &Path, path: &mut PathBuf, stamp: &Image
 
 /// Redirects the path of the VMM that saved a snapshot, if fleetbox downloaded that VMM into the state directory.
 pub(super) fn relocate_vmm(state_dir: &Path, maker: &mut Maker) {
-    // `program` has the form `PATH (SIZE, TIME)`. Only the path changes.
+    // `program` has the form `PATH (SIZE, TIME)`. Only the path changes, so the size and time still reveal a local copy
+    // that is a different program.
     let Some((path, size_and_time)) = maker.program.rsplit_once(" (") else { return };
     if let Some(local_copy) = counterpart(state_dir, path.as_ref(), Paths::vmms) {
         maker.program = format!("{} ({size_and_time}", local_copy.display());

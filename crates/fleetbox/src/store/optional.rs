@@ -95,7 +95,8 @@ pub(crate) fn subdirectories(dir: &Path) -> Result<Vec<String>> {
 pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     match read_with_limit(path) {
         // If a file is in the place of a parent directory, there are no records. The next write will report the
-        // problem.
+        // problem. The error kind alone does not prove this case: under sudo, a loop of symlinks produces it too, and
+        // that stays an error.
         Err(e) if e.kind() == io::ErrorKind::NotADirectory && is_below_a_file(path) => Ok(None),
         result => result.map_err(|e| Error::io("read", path, e)),
     }

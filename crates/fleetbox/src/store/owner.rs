@@ -19,6 +19,7 @@ const DEPTH_MAX: usize = 16;
 /// command has failed or was cancelled. Without sudo, it does nothing.
 #[derive(Debug)]
 pub(super) struct Handover {
+    /// The state directory. In the comments of this file, "root" always means uid 0.
     root: PathBuf,
 }
 
@@ -66,7 +67,8 @@ fn hand_over(state_dir: &Path, invoking_uid: u32) -> Result<()> {
 /// Decides who should own the state directory's files, or returns `None` to leave them alone.
 ///
 /// They only go to the invoking user if the state directory already belongs to that user, or if it belongs to root but
-/// its parent belongs to that user. The group is taken from the same directory.
+/// its parent belongs to that user. The second case is a state directory that root has just created in the user's home.
+/// Any other one is not the user's to take. The group is taken from the same directory as the user.
 fn choose_new_owner(invoking_uid: u32, state_dir: Owner, parent: Owner) -> Option<Owner> {
     let candidate = if state_dir.uid == 0 { parent } else { state_dir };
     (invoking_uid != 0 && candidate.uid == invoking_uid).then_some(candidate)
@@ -101,6 +103,8 @@ fn hand_over_entry(
     // `O_NONBLOCK` keeps the open from hanging on a FIFO.
     let file = open_nofollow(dir, name, OFlags::NONBLOCK)?;
     let opened = rustix::fs::fstat(&file)?;
+    // The link count must come from a lookup by name. The user could hard-link one of root's files here and remove that
+    // link right after the open, and `fstat` would then report a file with a single link.
     let named = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let kind = FileType::from_raw_mode(named.st_mode);
 
@@ -151,6 +155,7 @@ mod tests {
     const ROOT: Owner = Owner { uid: 0, gid: 0 };
     const USER: Owner = Owner { uid: 1000, gid: 100 };
 
+    // In these tests, `root` is the state directory and `ROOT` is uid 0.
     #[test]
     fn only_the_invoking_users_own_place_becomes_theirs() {
         let other = Owner { uid: 1001, gid: 100 };
@@ -170,6 +175,7 @@ mod tests {
         }
     }
 
+    // Symlink targets and files with a second hard link must keep uid 0 as their owner.
     #[test]
     fn what_links_lead_to_and_what_has_another_name_stays_roots() {
         if !rustix::process::geteuid().is_root() {

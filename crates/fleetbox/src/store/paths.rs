@@ -102,7 +102,8 @@ paths! { Paths.root:
     setups = "cache/setups",
     /// What this caller remembers about the input files of its setups, on whichever host they run.
     setup_memos = "cache/setup-memos",
-    /// One lock for each snapshot that a search has created for its own use, named after the snapshot.
+    /// One lock for each snapshot that a crash test or fault search has created for its own use, named after the
+    /// snapshot.
     searches = "cache/searches",
     /// The layers of derived images. Each is in a directory named by its key.
     layers = "cache/layers",
@@ -338,7 +339,8 @@ directory! {
 }
 
 impl AddedPaths {
-    /// The overlay of an extra disk, on top of `layers_below` layers. In a snapshot, it becomes a layer itself.
+    /// The overlay of an extra disk, on top of `layers_below` layers. In a snapshot, it becomes a layer itself. The
+    /// number in the name lets it keep that name beside the next overlay.
     pub(crate) fn overlay(&self, disk: &Name, layers_below: u16) -> PathBuf {
         self.dir.join(format!("disk-{disk}.{layers_below}.qcow2"))
     }
@@ -406,10 +408,12 @@ impl SnapshotPaths {
     }
 
     /// A recording of disk writes, for a crash test that began at this snapshot. The workload has one recording for
-    /// each crash model. The recordings of recoveries and faults are numbered instead.
+    /// each crash model (a policy for when the guest's kernel writes data back). The recordings of recoveries and
+    /// faults are numbered instead.
     pub(crate) fn writes(&self, model: CrashModel, number: Option<u32>) -> PathBuf {
         match (model, number) {
             (_, Some(number)) => self.dir.join(format!("writes-{number}.log")),
+            // Stored findings of earlier releases use this name, so it has no suffix.
             (CrashModel::Lazy, None) => self.dir.join("writes.log"),
             (_, None) => self.dir.join(format!("writes-{model}.log")),
         }

@@ -24,7 +24,8 @@ struct StateDirUser {
 pub(super) fn check(state_dir: &Path) -> Result<()> {
     let stat = match stat_state_dir(state_dir) {
         Ok(stat) => stat,
-        // The directory is missing, or something else is wrong that a start will report, such as a file in its path.
+        // The directory is missing, or cannot exist, for example because a file is in its path. Nothing can have been
+        // planted in it then. Starting a VM creates the directory, and reports the error if that fails.
         Err(e) if e.kind() != io::ErrorKind::PermissionDenied => return Ok(()),
         Err(e) if !user::is_privileged() => return Err(refusal(state_dir, &e.to_string())),
         // Root is denied when the path contains another user's symlink, which `nofollow` refuses to follow.
@@ -38,7 +39,8 @@ pub(super) fn check(state_dir: &Path) -> Result<()> {
         }
     };
 
-    // A directory that belongs to root is safe, but it is useless if this user cannot write to it.
+    // A directory that belongs to root is safe, but it is useless if this user cannot write to it. The Go fleetbox, a
+    // separate tool with the same default state directory, leaves it that way, so this case has its own hint.
     let uid = rustix::process::geteuid().as_raw();
     if stat.st_uid == 0 && is_write_denied(state_dir) {
         let hint = "use a directory that you own: `export FLEETBOX_HOME=~/.fleetbox-rs`. The Go fleetbox leaves \
@@ -66,7 +68,7 @@ fn stat_state_dir(state_dir: &Path) -> io::Result<Stat> {
 
 /// Describes why a directory with this owner and mode is unsafe for `user`, or returns `None` if it is safe.
 fn permission_problem(stat: &Stat, user: StateDirUser) -> Option<String> {
-    // A start reports a file that is in the directory's place.
+    // A file in the directory's place is reported later, when starting a VM tries to create the directory.
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
         return None;
     }
@@ -113,6 +115,7 @@ mod tests {
         permission_problem(&stat, user)
     }
 
+    // "A root" is a state directory.
     #[test]
     fn a_root_of_somebody_elses_or_that_others_can_write_to_is_refused() {
         let user = StateDirUser { uid: 1000, invoking_uid: None };
@@ -152,6 +155,7 @@ mod tests {
         assert!(error.hint_text().is_some() && error.report().contains("world-writable"));
     }
 
+    // "Root" is uid 0, which must not follow an ordinary user's symlink.
     #[test]
     fn root_uses_no_state_dir_behind_a_link_of_a_users() {
         if !user::is_privileged() {

@@ -36,6 +36,7 @@ pub(super) const FORMAT: Format =
 /// The oldest format that can describe this VM. Always writing the newest would not work: the VM may join a cluster
 /// whose holder is from an earlier release, and that holder must be able to read its record.
 fn format_for(spec: &VmSpec, agent: AgentState) -> u32 {
+    // A VM has a control NIC, the guest agent's hidden link to the host, in every agent state but `Absent`.
     if spec.no_agent || agent.has_nic() {
         4
     } else if spec.kernel.extends_image {

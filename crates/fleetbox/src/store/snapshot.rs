@@ -79,6 +79,7 @@ impl SavedMember {
             Err(_) => return Err(unusable(&memory, "is missing")),
         }
 
+        // The rest of the VMM's saved state is small enough to hash.
         let device = saved.device();
         match digest(&device) {
             Ok(digest) if digest == self.device_digest => {}
@@ -86,7 +87,8 @@ impl SavedMember {
             Err(e) => return Err(unusable(&device, "cannot be read").source(e)),
         }
 
-        // Disk layers and fixture drives only have to exist, and to be complete.
+        // Disk layers and fixture drives only have to exist, and to be complete. The record stores their sizes, which
+        // reveal an interrupted copy, but no digests or times.
         let layers = self.layers.iter().map(|layer| saved.layer(layer));
         let drives = self.record.spec.mounted_fixtures().map(|index| saved.fixture(index));
         if let Some(missing) = layers.chain(drives).find(|file| !file.is_file()) {
@@ -116,7 +118,7 @@ pub(crate) fn digest(path: &Path) -> io::Result<String> {
 }
 
 /// Lists the named snapshots that depend on this raw image, as phrases for an error message. Such an image must not be
-/// removed.
+/// removed. Golden snapshots (cached first boots) are not listed, because they can be recreated.
 pub(crate) fn on_image(paths: &Paths, raw_image: &Path) -> Result<Vec<String>> {
     let dir = paths.snapshots();
     let uses_image = |member: &SavedMember| optional::is_same(&member.record.image_path, raw_image);

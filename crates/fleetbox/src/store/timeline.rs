@@ -136,6 +136,7 @@ impl Appender {
         }
 
         let line_bytes = line.len() as u64;
+        // An empty file takes even an oversized line. Rotating it would replace the previous file with nothing.
         if self.bytes > 0 && self.bytes + line_bytes > self.bytes_max {
             self.rotate()?;
         }
@@ -182,6 +183,7 @@ pub(crate) fn read(paths: &ClusterPaths) -> Result<Vec<TimelineEntry>> {
 /// Appends the entries of one file to `entries`.
 fn read_entries(file: File, path: &Path, entries: &mut Vec<TimelineEntry>) -> Result<()> {
     let mut bytes = Vec::new();
+    // The limit only guards against a damaged file. It leaves a margin, because one long line can exceed `BYTES_MAX`.
     file.take(2 * BYTES_MAX).read_to_end(&mut bytes).map_err(|e| Error::io("read", path, e))?;
 
     for line in bytes.split(|byte| *byte == b'\n') {

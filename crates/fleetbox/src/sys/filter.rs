@@ -80,6 +80,8 @@ impl<R: BufRead> Read for FilterProgram<R> {
             match self.socket.read(buffer) {
                 Ok(count) if count > 0 || buffer.is_empty() => return Ok(count),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+                // End-of-file, or an error. A program that exits with unread input resets the socket, and its exit
+                // status says more than that error.
                 _ => break,
             }
             // There is no output yet. The program may need more input first, so also wake up when it can take some.

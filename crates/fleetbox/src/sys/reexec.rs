@@ -124,6 +124,8 @@ pub(crate) fn spawn(
     log: OwnedFd,
 ) -> io::Result<(Child, UnixStream)> {
     let Invitation { ours, theirs, variable } = Invitation::new(role)?;
+    // The child may outlive this process, and needs none of its secrets. So it only inherits a fixed list of
+    // environment variables.
     #[expect(clippy::disallowed_methods, reason = "processes are started here")]
     let mut command = Command::new(executable);
     command

@@ -47,7 +47,8 @@ pub(crate) fn invoking_ids() -> Option<(u32, u32)> {
     let uid = invoking_uid()?;
     let sudo_gid = std::env::var("SUDO_GID").ok().and_then(|gid| gid.parse::<u32>().ok());
     let gid = match sudo_gid {
-        // On most distributions, a user's own group has the same number as the user.
+        // Group 0 would keep the file access of root's group, so it counts as unknown. On most distributions, a user's
+        // own group has the same number as the user.
         None | Some(0) => uid,
         Some(gid) => gid,
     };

@@ -122,12 +122,15 @@ pub(crate) fn check_links(spec: &VmSpec) -> Result<()> {
 /// are followed, up to `links_left` in a row, because they may lead into it.
 fn find_escaping_link(path: &Path, dir: &Path, links_left: u8) -> Option<PathBuf> {
     let is_inside = |path: &Path| path.canonicalize().is_ok_and(|real| real.starts_with(dir));
+    // A link in any component redirects the whole path, so the last component is not enough.
     for ancestor in path.ancestors() {
         // Strip any trailing slash, with which the path of a link would refer to the link's target.
         let link = ancestor.components().as_path();
         let Ok(target) = link.read_link() else { continue };
         let Some(parent) = link.parent() else { continue };
 
+        // The guest may have created a link inside the mount, so it must stay inside. A link elsewhere is the user's
+        // own and may point anywhere, but its target may pass through a link of the guest's.
         if is_inside(parent) {
             if !is_inside(link) {
                 return Some(link.to_owned());

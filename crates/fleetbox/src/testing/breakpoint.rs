@@ -17,7 +17,8 @@ use crate::base::progress::ProgressSink;
 use crate::engine::now;
 use crate::model::spec::Name;
 
-/// The pause clock of each test. The key is its cluster, because [`Vm::breakpoint`] knows only a VM and not its test.
+/// The pause clock of each test. The key is its cluster, because [`Vm::breakpoint`] knows only a VM and not its test. A
+/// test's deadline is looked up under the same key.
 static PAUSE_CLOCKS: Mutex<BTreeMap<Name, PauseClock>> = Mutex::new(BTreeMap::new());
 
 /// Measures how long a test has been paused. Several tasks can be at breakpoints at once, and that time counts once.
@@ -141,7 +142,8 @@ impl Vm {
 
 /// Prints how to log in to the VMs, and waits until the test is resumed through any of them.
 pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
-    // The test may have destroyed some.
+    // The test may have destroyed some VMs, whose records are then gone. A VM whose record merely cannot be read stays
+    // in the list. `now` blocks on the lookup.
     let vms: Vec<&Vm> =
         vms.iter().filter(|vm| !matches!(now(vm.engine().record(vm.id())), Ok(None))).collect();
     let Some(first) = vms.first() else {
@@ -157,8 +159,8 @@ pub(super) async fn pause_test(vms: &[Vm], headline: &str) {
             writeln!(text, "  {label:8} fleetbox ssh {name}\n  {:8} fleetbox console {name}", "");
     }
     let text = format!("{text}  to continue: fleetbox resume {}", first.record().cluster);
-    // The engine sends an event once the wait can be ended. Printing only then ensures that an immediate `fleetbox
-    // resume` finds the test paused.
+    // `stand_still` waits for the resume, and sends a progress event once that wait can be ended. Printing only then
+    // ensures that an immediate `fleetbox resume` finds the test paused.
     let engine = first.engine().with_progress([ProgressSink::new(move |_| stderr::alert(&text))]);
     if let Err(e) = engine.stand_still(vms.iter().map(|vm| vm.id()).collect()).await {
         stderr::say(&format!("cannot pause the test: {}", e.report()));

@@ -38,6 +38,8 @@ pub(crate) fn drop_bounding(kept: CapabilitySet) -> io::Result<()> {
             result => result?,
         }
     }
+    // With these bits, a program that runs as uid 0 starts without any capability. It would lose those in `kept` too,
+    // so the bits are only set if there are none to pass on.
     if kept.is_empty() {
         thread::set_capabilities_secure_bits(SECURE_BITS)?;
     }

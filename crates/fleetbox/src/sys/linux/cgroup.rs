@@ -19,6 +19,7 @@ struct MemoryFiles {
 const VERSIONS: [MemoryFiles; 2] = [
     MemoryFiles {
         file_system: "cgroup2",
+        // Above `memory.max` the kernel kills processes, and above `memory.high` it throttles them.
         limits: &["memory.max", "memory.high"],
         usage: "memory.current",
         cached: ["active_file", "inactive_file"],
@@ -81,7 +82,8 @@ fn parse_cgroup_mount<'a>(line: &'a str, memberships: &str) -> Option<CgroupMoun
     }
 
     // In a container, the mount may show only a subtree, while the group's path still starts at the top of the
-    // hierarchy. Remove the part that the mount does not show.
+    // hierarchy. Remove the part that the mount does not show. If the group is outside that subtree, the mount's top
+    // group stands in for it.
     let group = find_own_group(memberships, is_v1)?;
     let relative = Path::new(group).strip_prefix(mounted_group).unwrap_or(Path::new(""));
     Some(CgroupMount { files, mount_point, own_group: mount_point.join(relative) })

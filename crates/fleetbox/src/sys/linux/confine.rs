@@ -160,6 +160,7 @@ impl Confinement {
             thread::set_thread_res_gid(gid, gid, gid)?;
             thread::set_thread_res_uid(uid, uid, uid)?;
         }
+        // The change of user needs capabilities too, so the thread only gives up its own now.
         capability::keep_only(self.kept)?;
 
         // If the parent has no PID namespace, only this signal ends the child when the parent is killed. A change of
@@ -172,6 +173,8 @@ impl Confinement {
 
         // Without capabilities, landlock and seccomp both require `no_new_privs`.
         no_new_privileges()?;
+        // The child gets no PID namespace of its own, so even with a private root it could signal other processes of
+        // its user.
         super::landlock::scope_signals()?;
         if let Files::Landlock(rules) = &self.files {
             super::landlock::restrict(rules)?;
@@ -243,6 +246,7 @@ fn apply_root_step(step: &RootStep) -> io::Result<()> {
         }
     };
     match result {
+        // An earlier step may have created the entry, or mounted a host directory that contains it.
         Ok(()) | Err(Errno::EXIST) => Ok(()),
         Err(e) => Err(e.into()),
     }

@@ -114,9 +114,11 @@ impl NetworkEntry {
         }
         unshare(UnshareFlags::NEWPID)?;
 
+        // Block signals before forking. One that arrives early then stays pending until the supervisor waits for it.
         let signals = BlockedSignals::block();
         let supervisor = pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
-        // The first child after `unshare` becomes PID 1 of the new namespace.
+        // The first child after `unshare` becomes PID 1 of the new namespace. That cannot be the program, because PID 1
+        // must watch the three processes whose exit ends the namespace.
         let Forked::Parent(init) = fork()? else {
             run_init([&supervisor, &self.holder, &self.caller])
         };
@@ -235,7 +237,8 @@ fn exit_like(status: WaitStatus, signals: &BlockedSignals) -> ! {
 }
 
 /// The set of signals that the supervisor blocks and waits for: all except those of job control. Blocking them also
-/// keeps the signal handlers inherited from the caller from running.
+/// keeps the signal handlers inherited from the caller from running. The job control signals keep their effect, so that
+/// Ctrl-Z stops the supervisor together with the program.
 struct BlockedSignals(libc::sigset_t);
 
 impl BlockedSignals {

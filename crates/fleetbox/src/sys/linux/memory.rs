@@ -46,7 +46,7 @@ fn parse_available_mib(meminfo: &str) -> Option<u64> {
 
 /// Maps each pid to the resident memory of its direct children, in MiB. Private and shared memory count, but mapped
 /// files do not, because the kernel can reclaim those pages. Processes that cannot be read are skipped, so the map is
-/// empty without `/proc`.
+/// empty without `/proc`. A holder's children are its VMMs, so its entry shows how much its VMs already use.
 pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     let mut kib_by_parent: HashMap<u32, u64> = HashMap::new();
     let Ok(entries) = std::fs::read_dir("/proc") else { return HashMap::new() };

@@ -78,6 +78,7 @@ fn collect_events(
             }
             event => event?,
         };
+        // Fail instead of returning a partial list. A change to an unlisted input would not invalidate the cache.
         if event.events().contains(ReadFlags::QUEUE_OVERFLOW) || opened.len() == PATHS_MAX {
             return Err(io::Error::other("too many files were opened"));
         }
@@ -95,6 +96,7 @@ fn collect_events(
 /// was open for writing.
 fn after_event(before: FileUse, event: ReadFlags) -> FileUse {
     match before {
+        // The setup generated this file, so reading it later does not make it an input.
         FileUse::WrittenFirst => before,
         _ if event.contains(ReadFlags::OPEN) => before,
         _ if event.contains(ReadFlags::CLOSE_NOWRITE) => FileUse::Read,

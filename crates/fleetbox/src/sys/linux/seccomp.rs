@@ -126,7 +126,9 @@ pub(crate) struct Filter(Vec<BpfProgram>);
 
 impl Filter {
     /// Builds a filter that denies the calls in [`REFUSED`] and the creation of namespaces, and kills a process that
-    /// makes calls of another architecture. Unless `may_connect`, it also denies [`REFUSED_WITHOUT_NAMESPACES`].
+    /// makes calls of another architecture. Unless `may_connect`, it also denies [`REFUSED_WITHOUT_NAMESPACES`]. The
+    /// caller sets `may_connect` for a VMM in its own namespaces, where those calls cannot reach the host's sockets or
+    /// other files.
     pub(crate) fn for_vmms(may_connect: bool) -> Self {
         let mut refused: Vec<_> = REFUSED.iter().copied().map(always).collect();
         // The flags are argument 0 of clone.

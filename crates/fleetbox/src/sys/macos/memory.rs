@@ -26,7 +26,8 @@ pub(crate) fn out_of_memory_kills() -> Option<u64> {
     None
 }
 
-/// Maps each pid to the resident memory of its direct children, in MiB. Processes that cannot be read are skipped.
+/// Maps each pid to the resident memory of its direct children, in MiB. Processes that cannot be read are skipped. The
+/// VMMs of a cluster share one parent, so its entry shows how much those VMs already use.
 pub(crate) fn children_resident_mib() -> HashMap<u32, u64> {
     let mut bytes_by_parent: HashMap<u32, u64> = HashMap::new();
     for pid in pids() {

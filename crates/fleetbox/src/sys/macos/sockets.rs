@@ -10,6 +10,7 @@ use socket2::Type;
 
 /// No flag is needed to avoid SIGPIPE, because the standard library sets `SO_NOSIGPIPE` on its sockets.
 pub(crate) const SEND_FLAGS: SendFlags = SendFlags::empty();
+/// macOS has no flag that makes received descriptors close-on-exec, so the receiver sets that afterwards.
 pub(crate) const RECEIVE_FLAGS: RecvFlags = RecvFlags::empty();
 /// The type of Unix socket that carries Ethernet frames. It preserves message boundaries, but no event reports that the
 /// peer has closed, or that there is room again after `ENOBUFS`. Once the peer has closed, a read reports a reset

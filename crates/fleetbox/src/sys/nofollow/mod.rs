@@ -1,10 +1,11 @@
 //! File operations that stay safe when another user, or a guest, can plant symbolic links along the path.
 //!
 //! Under sudo, root works in a directory tree that belongs to an ordinary user. That user can replace any name in the
-//! tree with a link at any time, so checking a path before using it proves nothing. A privileged process therefore uses
-//! *strict* mode: [`open_dir_strict`] opens one component at a time, relative to the previous directory (openat(2) with
-//! `O_NOFOLLOW`), and the operation then acts on the last name relative to the open parent. A link is only followed if
-//! root owns both the link and its directory, as with `/var/run`.
+//! tree with a link at any time, so checking a path before using it proves nothing. A *privileged* process (real root,
+//! not root of a single-user namespace) therefore uses *strict* mode: [`open_dir_strict`] opens one component at a
+//! time, relative to the previous directory (openat(2) with `O_NOFOLLOW`), and the operation then acts on the last name
+//! relative to the open parent. A link is only followed if root owns both the link and its directory, as with
+//! `/var/run`.
 //!
 //! An unprivileged process gains nothing from this, and follows links as usual, so that a user can keep a cache on
 //! another disk. The exception is a directory that a guest or a confined process can write to: see
@@ -65,7 +66,9 @@ pub(crate) fn open_untrusted_file(path: &Path, flags: OFlags) -> io::Result<File
 }
 
 /// Opens a file for reading whose path was read from a record stored below `root`. The owner of `root` can write any
-/// path into a record, so under sudo a file outside `root` is opened with the invoking user's permissions.
+/// path into a record, so under sudo a file outside `root` is opened with the invoking user's permissions. Inside
+/// `root`, the state directory, strict mode is enough, and the invoking user may be unable to open files that were
+/// created under sudo.
 pub(crate) fn open_recorded(root: &Path, path: &Path) -> io::Result<File> {
     if is_below(root, path) {
         return open_file(path, OFlags::RDONLY);
@@ -85,6 +88,7 @@ pub(crate) fn parent_below<'f>(
     let mut dir = open_dir_following_links(base)?;
     for part in file.parent().unwrap_or(file).components() {
         let Component::Normal(name) = part else { return Err(io::ErrorKind::InvalidInput.into()) };
+        // These are the user's own directories, not private state, so the umask decides their mode.
         if create_missing
             && let Err(e) = rustix::fs::mkdirat(&dir, name, Mode::from_raw_mode(0o777))
             && e != Errno::EXIST

@@ -23,15 +23,19 @@ const ERROR_BYTES_MAX: u64 = 64 * 1024;
 /// Runs the command and appends its standard output to `answer`. After an error, `answer` contains the output so far.
 pub(super) async fn read(command: &mut Command, answer: &mut Vec<u8>) -> Result<()> {
     command.timeout(TIME_MAX).output_limit_bytes(ERROR_BYTES_MAX);
+    // `answer_within` is a timeout. `spawn_drained` saves a login by using a shared connection, on the condition that
+    // the output is read without pause.
     let mut child = answer_within(SILENCE_MAX, command.spawn_drained()).await?;
 
-    // Standard output is read here, so that a failure does not discard it. The child only collects standard error.
+    // Standard output is read here, so that a failure does not discard it. `wait_with_output` then only collects
+    // standard error. The two run together, because the command cannot finish while its output is unread.
     let stdout = child.stdout.take().expect("standard output is piped by default");
     let ((), output) = tokio::try_join!(read_to_end(stdout, answer), child.wait_with_output())?;
     if output.status.success() {
         return Ok(());
     }
     let message = format!("the command that reads the guest's logs failed: {}", output.status);
+    // `harmless` escapes control characters, with which the guest could otherwise control the user's terminal.
     Err(Error::new(ErrorKind::CommandFailed, message).detail(harmless(&output.stderr)))
 }
 

@@ -110,6 +110,8 @@ impl BundleEvent {
     }
 }
 
+/// The event for a health problem or a failed boot. "Finding" means only that here, not the saved failure of a crash
+/// test.
 fn finding_event(time: SystemTime, vm: &str, text: &str) -> BundleEvent {
     BundleEvent {
         text: harmless(text.as_bytes()),
@@ -155,11 +157,13 @@ fn cluster_events(record: &TestRecord) -> Vec<BundleEvent> {
 
     let mut events = Vec::new();
     for (engine, name) in clusters {
+        // `now` blocks on the request. If it fails, the rest of the bundle is still worth writing.
         let entries = now(engine.timeline(name.clone()));
         let entries = entries.unwrap_or_else(|e| {
             log::debug!("no timeline of {name}: {}", e.report());
             Vec::new()
         });
+        // A timeline covers the cluster's whole life, which may have begun before this test.
         for entry in entries.into_iter().filter(|entry| entry.at >= record.began) {
             let kind = match &entry.event {
                 TimelineEvent::Fault { .. } => EventKind::Fault,

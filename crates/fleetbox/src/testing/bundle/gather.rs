@@ -115,7 +115,8 @@ impl VmEvidence {
 }
 
 /// Collects the evidence of all VMs concurrently, and returns it in the order of `vms`. `panicked` has the labels of
-/// the VMs whose kernel has panicked. No command is sent to their guests.
+/// the VMs whose kernel has panicked. Such a VM still counts as running, but a command to its guest could only time
+/// out, so none is sent.
 pub(super) async fn gather_all(vms: &[Vm], panicked: &[&str]) -> Vec<VmEvidence> {
     let tasks = vms.iter().cloned().enumerate().map(|(index, vm)| {
         let has_panicked = panicked.contains(&vm.label());
@@ -223,6 +224,8 @@ async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     // many programs only once.
     let mut command = vm.script(guest::health::WITHOUT_ASLR);
     command.args([&evidence_script(), &separator]);
+    // The guest agent works even if the test has broken SSH or sudo. `for_fleetbox` keeps the command out of the test's
+    // own list of commands.
     command.sudo().prefer_agent().for_fleetbox();
     let mut output = Vec::new();
     let result = answer::read(&mut command, &mut output).await;
@@ -232,12 +235,14 @@ async fn query_guest(vm: &Vm) -> Result<Vec<(FileName, GuestText)>> {
     let last_part = files.iter().map(|(name, _)| name).rfind(|name| **name != NOTES).cloned();
     // A guest without a container has an empty container log, which is left out.
     files.retain(|(name, text)| *name != CONTAINER_LOG || !text.to_string().trim().is_empty());
+    // If nothing has arrived, there is nothing to lose by failing, and the caller may retry with a new handle.
     if let Err(e) = result {
         let Some(last_part) = last_part else { return Err(e) };
         let note = format!("the guest's answer ends in {}: {}", last_part.as_str(), e.report());
         files.push((GUEST.missing(), note.into()));
     }
 
+    // Each dump gets a command of its own, because one dump may exceed the size limit of the script's whole output.
     let core_list = files.iter().find(|(name, _)| *name == CORES);
     let core_count = core_list.map_or(0, |(_, paths)| paths.line_count());
     for number in 1..=core_count.min(CORES_MAX) {

@@ -54,7 +54,8 @@ pub(crate) struct TestRecord {
     pub began: SystemTime,
     pub transcript: Transcript,
     pub members: Vec<Vm>,
-    /// The problems that the health check has found.
+    /// The problems that the health check has found. These are not the findings of crash tests, which are saved
+    /// failures.
     pub findings: Vec<Finding>,
     /// The warnings of the health check, each once.
     pub warnings: Vec<String>,
@@ -155,6 +156,7 @@ pub(super) async fn write_finding_page(
 
     let mut bundle = test_dir.begin()?;
     bundle.tree.write_file(&FileName::fixed(PAGE), &page.into())?;
+    // `finish` would name the bundle after the time and expire old ones. `finish_as` does neither.
     test_dir.finish_as(bundle, &format!("{finding}{suffix}"))
 }
 

@@ -161,7 +161,7 @@ impl Drop for UnfinishedBundle<'_> {
 }
 
 /// Opens or creates a directory in `root`, and ensures that it belongs to this user and that nobody else can write to
-/// it.
+/// it. `root` itself is not checked, because it may be a shared directory such as `/tmp`.
 fn open_private_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
     let root = std::path::absolute(root).map_err(|e| Error::io("find", root, e))?;
     make_dirs(&root).map_err(|e| Error::io("create", &root, e))?;
@@ -186,7 +186,8 @@ fn open_private_dir(root: &Path, name: &OsStr) -> Result<BundleDir> {
 
     let mode = Mode::from_raw_mode(stat.st_mode);
     if mode.intersects(Mode::WGRP | Mode::WOTH) {
-        // Earlier versions created the directory with the mode that the umask allowed.
+        // Earlier versions created the directory with the mode that the umask allowed, so fix the mode instead of
+        // refusing it. Whatever others have put inside fails the owner check in `is_bundle`.
         rustix::fs::fchmod(&dir, mode - Mode::WGRP - Mode::WOTH).map_err(io_error)?;
     }
     Ok(BundleDir { dir, path })

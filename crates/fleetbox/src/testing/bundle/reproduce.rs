@@ -87,6 +87,7 @@ pub(crate) fn command(test: &str) -> String {
     let is_library = package.as_ref().is_some_and(|package| package.replace('-', "_") == binary);
     let target = if is_library { "--lib".to_owned() } else { format!("--test {binary}") };
     let package = package.map_or_else(String::new, |package| format!(" -p {package}"));
+    // Without `--include-ignored`, the command would silently skip a test that is marked `#[ignore]`.
     format!("cargo test{package} {target} -- --include-ignored --exact {name}")
 }
 

@@ -103,7 +103,7 @@ impl BundleTree {
     }
 
     /// Copies a host file into the bundle. A file that no longer exists is skipped silently. One that cannot be opened,
-    /// or is not a regular file, is listed in [`CUT_LIST`].
+    /// or is not a regular file, is listed in [`CUT_LIST`]. Neither is an error, which would discard the whole bundle.
     pub(super) fn copy_file(&mut self, name: &FileName, from: &Path) -> Result<()> {
         let reason = match open_with_metadata(from) {
             Ok((source, metadata)) if metadata.is_file() => {

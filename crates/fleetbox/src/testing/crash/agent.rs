@@ -108,7 +108,8 @@ pub(super) enum AgentMessage {
     HostMark,
     /// What the workload changed between the previous marks and the ones that were just sent.
     Changes(Vec<FileChange>),
-    /// The check has begun to read the system's logs.
+    /// The check has begun to read the system's logs. In a reused fork, those logs contain lines from earlier checks,
+    /// so the result of this check does not count there.
     LogRead,
 }
 
@@ -145,7 +146,8 @@ impl CrashAgent {
         Ok(agent)
     }
 
-    /// Sends the request and waits for its answer. After a timeout the agent cannot be used again.
+    /// Sends the request and waits for its answer. After a timeout the agent cannot be used again, because the late
+    /// answer would be taken for the next request's.
     pub(super) async fn ask<T: DeserializeOwned>(
         &mut self,
         request: AgentRequest,

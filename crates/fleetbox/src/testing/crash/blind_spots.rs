@@ -2,8 +2,9 @@
 //!
 //! Depending on how serious such a gap is, it appears in the report in one of three ways:
 //!
-//! - A *warning* says that a writeback model has broken its promise. It makes a strict test inconclusive.
-//! - A *limit* says that the model may lack a few states. The test is then not called exhaustive.
+//! - A *warning* says that a writeback model has broken its promise. It makes a strict test, which accepts no doubtful
+//!   pass, inconclusive.
+//! - A *limit* says that the model may lack a few states. The report then does not claim that every state was checked.
 //! - A *blind spot* is a crash that no model promises, such as one between two `mmap` stores. It is only listed, since
 //!   a correct program could otherwise do nothing to pass a strict test.
 //!

@@ -23,8 +23,11 @@ const CAUSES_MAX: usize = 5;
 /// What is known about a failing crash state.
 #[derive(Default)]
 pub(super) struct CrashEvidence<'a> {
+    /// Each path's inode and size on three disks: `before` the workload, `crashed` and `uncrashed`. `differs` means
+    /// that the last two disagree on its existence or content.
     pub files: &'a [ComparedFile],
-    /// All file changes of the workload, in order. Empty if they are not known.
+    /// All file changes of the workload, in order. Empty if they are not known. A change covers one path between two
+    /// marks: `marks_before` counts the marks that precede it, and `now` is the file at the next mark.
     pub changes: &'a [FileChange],
     pub marks_before_crash: usize,
     /// Whether the power was cut right after a mark, and the check passes if it is given fewer marks.
@@ -133,6 +136,7 @@ impl CrashEvidence<'_> {
         let lacks_data = crashed.bytes != at_mark.bytes
             || (file.differs && is_unchanged_later)
             || self.lost_owners.contains(path.as_str());
+        // A file that was renamed here was written under its old path, so the rename stands for those writes.
         let was_written = marked.iter().any(|change| change.was_written || change.was_renamed_here);
         // A directory must be excluded, because it always seems to lack data: a `ComparedFile` gives its size as 0, and
         // a `FileChange` gives the real size.
@@ -220,6 +224,7 @@ impl CrashEvidence<'_> {
 
         // The remaining causes all leave the new inode in place, but shorter than the new version.
         let is_short = crashed.inode == new.inode && crashed.bytes < new.bytes;
+        // A file that is still as it was before the workload is merely old, not half-written.
         let is_untouched = file.crashed == file.before;
         if !file.differs || !is_short || is_untouched {
             return None;

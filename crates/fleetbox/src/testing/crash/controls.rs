@@ -33,7 +33,9 @@ pub(super) enum NegativeControl {
     Failed { input: CheckInput, kind: CrashFailure },
 }
 
-/// Runs both controls, at the same time if `is_concurrent`. A failed positive control is an error.
+/// Runs both controls, at the same time if `is_concurrent`. A failed positive control is an error, because no failure
+/// of the check would then show a bug. A check that passes the negative control can still find corruption, so that only
+/// leads to a warning.
 pub(super) async fn run(
     pool: &ForkPool<'_, '_>,
     run: &WorkloadRun,
@@ -112,7 +114,8 @@ pub(super) async fn detect_ignored_marks(
     };
 
     // The disk right after the first mark lacks the changes of all later marks, so the check should reject it when it
-    // is given some of those marks too.
+    // is given some of those marks too. Shorter lists are tried as well, because later marks may undo earlier ones. One
+    // rejection proves that the check reads past the first mark.
     let after_first_mark = CrashState::whole(first_mark_index + 1, false);
     for count in mark_counts(2, marks.len()) {
         if !passes(pool, run, &after_first_mark, &marks[..count]).await? {

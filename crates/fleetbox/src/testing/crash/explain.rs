@@ -101,7 +101,8 @@ pub(super) async fn explain(
     let needs_page_cache = fault.is_some_and(|fault| fault.page_cache_kept);
     let lost_marks =
         if needs_page_cache { Vec::new() } else { minimize::find_lost_marks(pool, found).await? };
-    // Only a power cut right after a mark is explained as a missing sync. Any other one is treated as corruption.
+    // A missing sync shows right after its mark, and the search reports the earliest failure. So if a mark is only lost
+    // at a later point, later writes have destroyed the change, which is treated as corruption.
     let loses_mark = !lost_marks.is_empty() && follows_mark(&run.events, state.point);
 
     let suspects = SuspectOffsets::new(&run.events, state);
@@ -122,7 +123,8 @@ pub(super) async fn explain(
     let owners = inspector.owners;
     let files_note = describe_incomplete_comparison(&comparison);
     let FileComparison { mut files, just_changed, .. } = comparison.unwrap_or_default();
-    // A correct agent sends at most the differing files and the changed paths that it was asked for.
+    // The guest is not trusted. A correct agent sends at most two bounded lists: the differing files, and the changed
+    // paths that it was asked for.
     files.truncate(2 * LOOKUPS_MAX);
 
     let evidence = CrashEvidence {
@@ -154,6 +156,7 @@ pub(super) async fn explain(
         marks,
         lost_marks,
         files_note,
+        // The caller overwrites this, because only it knows whether shrinking the state ran to completion.
         is_shrunk: true,
         fault,
         is_during_recovery: run.recovery_start().is_some(),

@@ -76,6 +76,8 @@ pub(super) struct FaultRunner<'a, 'c, 'w> {
 impl FaultRunner<'_, '_, '_> {
     /// Runs the workload with this fault. Without one, the run measures how much space the workload needs.
     pub(super) async fn run(&self, fault: Option<InjectedFault>) -> Result<FaultRun> {
+        // No fork is reused here. The workload must start from the snapshot, and leaves its processes and page cache
+        // behind.
         let vm = self.pool.start_vm().await?;
         let result = Box::pin(self.run_in(&vm, fault)).await;
         forks::destroy(&vm).await;
@@ -114,6 +116,7 @@ impl FaultRunner<'_, '_, '_> {
         }
 
         // The kernel is expected to log the I/O error, and the program may abort. Only a broken kernel fails the run.
+        // That replaces any failure of the check, which ran on that kernel.
         let mut problems = saved.allowed_health.unexpected(&health.findings().await?);
         problems.retain(Finding::is_kernel_failure);
         if !problems.is_empty() {
@@ -163,6 +166,8 @@ impl FaultRunner<'_, '_, '_> {
 
         let mut relay = MarkRelay::new(vm, self.pool.saved.settings.mount_point());
         let marks = relay.marks.clone();
+        // The relay moves the guest's marks into the recording, so it must run alongside the workload. Only its failure
+        // ends the wait early.
         let recorded = tokio::select! {
             recorded = self.run_until_end(vm, &marks) => recorded?,
             Err(e) = relay.run(agent) => return Err(e.within("the workload failed")),

@@ -35,7 +35,8 @@ const SPACE_LEVELS_MAX: u64 = 64;
 /// A workload counts as hung once it takes this many times as long as the control run, and at least [`HANG_MIN`].
 const HANG_FACTOR: u32 = 10;
 const HANG_MIN: Duration = Duration::from_secs(30);
-/// How many new runs may try to reproduce a failure.
+/// How many new runs may try to reproduce a failure. Disk requests can differ from run to run, so a fault with the same
+/// number may hit another request, and one run that passes does not rule the failure out.
 const CONFIRMATION_ATTEMPTS: usize = 2;
 
 /// A run of the workload with a fault, after which the check has failed.
@@ -97,6 +98,7 @@ impl FaultSweep<'_, '_, '_, '_> {
             let points = faults.iter().filter(|fault| fault.kind == *kind).count();
             self.report.get_mut().faults.push(FaultCoverage::new(*kind, points));
         }
+        // A limit tells the user that the test was not exhaustive.
         let blocks = control.used_bytes.div_ceil(BLOCK_BYTES);
         if test.io_faults.contains(&IoFault::Full) && blocks > SPACE_LEVELS_MAX {
             let limit = format!(
@@ -178,7 +180,8 @@ impl FaultSweep<'_, '_, '_, '_> {
             let mut new_run = self.runner.run(Some(fault)).await?;
             let Some(repeated) = self.check_run(fault, &mut new_run, true).await? else { continue };
 
-            // Another worker may have confirmed a finding meanwhile.
+            // Another worker may have confirmed a finding meanwhile. The finding keeps the key of the first run,
+            // because later faults are also looked up by their first run.
             if self.wants_more_findings() && self.groups.add(&first.key) {
                 self.found.borrow_mut().push(FaultFailure { key: first.key, ..repeated });
                 return Ok(());
@@ -186,6 +189,7 @@ impl FaultSweep<'_, '_, '_, '_> {
             return self.delete_recording(&repeated.run).await;
         }
 
+        // No other run has failed. The failure is no finding then, but the report still lists it.
         let CheckFailure { kind, message, .. } = first.failure;
         let when = format!("after a run in which {fault}");
         self.report.borrow_mut().add_unrepeated(UnrepeatedFailure { when, failure: kind, message });

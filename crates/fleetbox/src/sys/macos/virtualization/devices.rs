@@ -97,6 +97,7 @@ fn platform(wanted: &VzConfiguration) -> Built<VZGenericPlatformConfiguration> {
                 identifier.ok_or_else(|| failed("the machine identifier is damaged"))?;
             platform.setMachineIdentifier(&identifier);
         }
+        // The setter only exists from macOS 15 on, so it must not be called just to pass `false`.
         if wanted.nested {
             platform.setNestedVirtualizationEnabled(true);
         }
@@ -167,6 +168,7 @@ fn drive(wanted: &VzDrive) -> Built<VZStorageDeviceConfiguration> {
             true,
             // The automatic mode corrupts the file systems of Linux guests (https://github.com/utmapp/UTM/issues/4840).
             VZDiskImageCachingMode::Cached,
+            // A read-only disk has no writes to synchronize.
             VZDiskImageSynchronizationMode::None,
         );
         let image = image.map_err(failed)?;

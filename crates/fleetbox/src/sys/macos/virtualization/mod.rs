@@ -127,6 +127,7 @@ impl VmQueue {
         unsafe {
             match call {
                 VzCall::Create(wanted) => {
+                    // Drop any previous VM first, because its replacement gets the same descriptors and disks.
                     *made = None;
                     let (machine, identifier) = self.create(wanted)?;
                     *made = Some(machine);
@@ -147,6 +148,8 @@ impl VmQueue {
                         .saveable()?
                         .restoreMachineStateFromURL_completionHandler(&*file_url(file)?, &done);
                 }
+                // Unlike `Stop`, this only asks the guest to shut down. `Done` means that the request was sent, and the
+                // delegate reports the stop itself.
                 VzCall::RequestStop => {
                     current()?.machine.requestStopWithError().map_err(failed)?;
                     return Ok(Some(VzReport::Done));

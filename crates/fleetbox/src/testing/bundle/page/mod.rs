@@ -93,6 +93,8 @@ fn write_vm_section(html: &mut String, number: usize, member: &VmEvidence) {
         if text.trim().is_empty() {
             continue;
         }
+        // These files only have content in particular cases: a failed boot, a hang, or a VM with a container. They
+        // start expanded, unlike the routine logs that every VM has.
         let is_expanded = matches!(*file, "error.txt" | "blocked-tasks.txt" | "container.log");
         let open = if is_expanded { " open" } else { "" };
         let _ = writeln!(
