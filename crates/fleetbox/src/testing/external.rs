@@ -120,7 +120,8 @@ pub(super) fn with_started<T>(
     run(RunningTest { runtime, plan: &plan, fleet, record }, starts)
 }
 
-/// Runs the setup and fills the caches on the pool's other hosts. A host where that fails is left out.
+/// Runs the setup and fills the caches on the pool's other hosts. A host where that fails is left out: the setup has
+/// already worked on the first host, and the others only add capacity for parallel runs.
 fn prepare_other_hosts(
     plan: &mut TestPlan,
     runtime: &TestRuntime,
@@ -194,7 +195,8 @@ pub struct CallRow(OpenTranscriptEntry);
 
 impl CallRow {
     /// Returns `None` if no test records this VM's commands. `is_work` says that the call is a command or copy, rather
-    /// than something like a wait.
+    /// than something like a wait. While such a call runs, a power cut is not delayed to collect the guests' logs
+    /// first, since its timing may matter.
     pub fn begin(vm: &Vm, text: &str, is_work: bool) -> Option<Self> {
         let place = vm.session().note(text)?;
         Some(Self(if is_work { place.marked_as_work() } else { place }))

@@ -31,7 +31,8 @@ pub(super) fn begin<M: Machines, T: Outcome>(
         if env::is_on(env::WARM) {
             return runtime.block_on(start.make_ready()).map(|()| None);
         }
-        // The record notes when the test began, which includes the start of its VMs.
+        // The record notes when the test began, which includes the start of its VMs. The *fleet* is those VMs: a single
+        // one, or a cluster.
         let record = TestRecord::new(&name);
         let fleet = runtime.block_on(start.fleet(&name))?;
         Ok(Some((record, fleet)))

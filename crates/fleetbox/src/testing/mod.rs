@@ -149,6 +149,7 @@ impl Test {
         // for that marker, so the optimizer must not trim it away.
         let name = std::hint::black_box(marked).trim_start_matches(name::MARK).trim_end();
         let thread = std::thread::current();
+        // A case is named `function::case`. A thread with another kind of name, such as `main`, identifies no case.
         let case = thread.name().filter(|case| has_cases && case.contains("::"));
         // A thread's name lacks the crate, so that part is taken from the function's name.
         match name.split_once("::").zip(case) {

@@ -140,6 +140,7 @@ struct SharedVms<'a> {
     vms: Vec<Vm>,
     /// One for each VM.
     checks: Vec<Arc<HealthCheck>>,
+    /// Whether any part has failed, in which case `FLEETBOX_KEEP` keeps the VMs at the end.
     has_failed: bool,
 }
 
@@ -158,11 +159,14 @@ impl SharedVms<'_> {
         let examined = running.runtime.block_on(running.collect_findings(&self.vms, &mut checks));
         // Warnings accumulate over all parts, and the reply contains only the new ones.
         let old_warnings = running.record.warnings.len();
+        // `judge` fails the part for its own failure or for a problem in the guests' logs. `judge_modules` only warns
+        // here if none of the user's kernel modules was loaded, since another part may load one.
         let failure = running
             .judge(examined, &checks)
             .or_else(|| running.judge_modules(&checks, BodyRole::Part));
         let page = failure.as_deref().and_then(|failure| running.report(failure));
         self.has_failed |= failure.is_some();
+        // All parts share the record, so this part's findings are removed once its page has been written.
         let findings = std::mem::take(&mut running.record.findings);
         let problems = running.plan.allowed.unexpected(&findings);
         self.reset_health_checks(&problems);

@@ -39,7 +39,9 @@ pub(super) struct TestPlan {
     pub pool: Option<HostPool>,
     pub setup: Option<Setup>,
     pub status: StartStatus,
+    /// The host features that the test needs. It is skipped if one is missing.
     requires: Vec<Requirement>,
+    /// What the environment insists on, such as with `FLEETBOX_REQUIRE`. If that is missing, the test fails instead.
     pub required: Required,
     pub timeout: Option<Duration>,
     pub expected_panic: Option<String>,
@@ -56,6 +58,8 @@ pub(super) struct TestPlan {
 fn vm_count(test: &Test, takes: Option<usize>, from: Option<&Snapshot>) -> Result<usize> {
     let saved = from.map(|snapshot| snapshot.members().len());
     let named = (!test.names.is_empty()).then_some(test.names.len());
+    // The body's arguments cannot be overridden, so they come first, and `vms` and the snapshot must agree with the
+    // result. The names are only a fallback and need not match, since a VM without a name gets a default label.
     let vms = takes.or(test.vms).or(saved).or(named).unwrap_or(CLUSTER_VMS);
     let (problem, hint) = if let Some(other) = test.vms.filter(|other| *other != vms) {
         (format!("`vms` is {other}"), "`vms` is for tests that take a Cluster")
@@ -178,6 +182,7 @@ impl TestPlan {
             builder = builder.nested_virt(true);
         }
         builder = builder.allow_emulation(!test.requires.contains(&Requirement::Kvm));
+        // Declaring this need lets a host without snapshots skip the test before the setup runs.
         if test.setup.is_some() {
             builder = builder.needs(Capability::Snapshot);
         }
@@ -200,6 +205,7 @@ impl TestPlan {
         for (position, options) in member_options {
             members[position] = options(members[position].clone());
         }
+        // A fault test uses the pool later, to spread its runs over the other hosts.
         let pool = every.hosts().ok().filter(|hosts| hosts.single().is_none());
         // A body that takes exactly one VM gets no cluster, so it needs no options for members that join later.
         let start = TestStart { every: (takes != Some(1)).then_some(every), members, from }

@@ -12,7 +12,9 @@ use crate::model::machine::{Backend, Capability};
 #[derive(Debug, Default)]
 pub(super) struct Required {
     pub backends: Vec<Backend>,
+    /// Features of the host that a test asks for with `requires`, such as KVM.
     pub requirements: Vec<Requirement>,
+    /// Features of a backend that a test's VM options imply, such as snapshots.
     capabilities: Vec<Capability>,
     /// Whether `FLEETBOX_EMULATION` insists that every VM runs on KVM.
     denies_emulation: bool,

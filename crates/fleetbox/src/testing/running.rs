@@ -144,6 +144,8 @@ impl RunningTest<'_> {
             None => ending,
         };
         self.record.body_failure = ending.failure().map(|why| (SystemTime::now(), why));
+        // The logs are searched even after a failure, since a problem in a guest may be its cause and belongs on the
+        // page.
         let examined = self.runtime.block_on(self.collect_findings(&started, &mut checks));
         let failure = self.judge(examined, &checks).or_else(|| self.judge_modules(&checks, role));
         (ending, failure)
@@ -274,11 +276,13 @@ impl RunningTest<'_> {
         let findings = match examined {
             Ok(findings) => findings,
             Err(e) => {
+                // Logs that could not be searched may hide a problem, so a body that has succeeded fails too.
                 let unread = format!("failed to check the health of the VMs: {}", e.report());
                 return body_failure.or(Some(unread));
             }
         };
         let mut unexpected = self.plan.allowed.unexpected(&findings);
+        // Outside strict mode, a kernel's non-fatal reports and unexpected resets only cause a warning.
         let warn_only: Vec<_> =
             unexpected.extract_if(.., |it| self.plan.allowed.is_only_a_warning(it)).collect();
         if !warn_only.is_empty() {

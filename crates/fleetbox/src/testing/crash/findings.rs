@@ -80,10 +80,13 @@ impl<'a, 'c> FindingList<'a, 'c> {
             fault: fault_record,
             ..saved.settings.clone().into_finding(found.run.id, found.state)
         });
+        // The snapshot has one record for all findings, so the earlier ones are written again.
         saved.store_findings(&self.records).await?;
 
         self.findings.push((found.key, CrashFinding { is_shrunk, ..explained.finding }));
         if self.page.is_none() {
+            // The page is written at the end of the test, when the recording of a recovery or a fault is no longer in
+            // memory. So it keeps a copy of the events.
             let run = WorkloadRun::from_events(found.run.id, found.run.events.clone());
             self.page = Some(FindingPageData { run, verdicts, owners: explained.owners });
         }

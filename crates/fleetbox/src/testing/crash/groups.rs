@@ -18,8 +18,11 @@ const HASH_CHARS_MIN: usize = 8;
 /// is likely to have two different causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SearchMode {
+    /// A power cut during the workload.
     PowerCut,
+    /// A second power cut, while the program was recovering from the first.
     Recovery,
+    /// An I/O error. With `page_cache_kept`, the check failed right after the workload, without a power cut.
     Fault { is_disk_full: bool, page_cache_kept: bool },
 }
 

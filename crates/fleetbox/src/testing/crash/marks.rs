@@ -146,7 +146,8 @@ impl MarkRelay {
                     for text in texts {
                         self.marks.vm.add_recording_mark(DISK_NAME, text).await?;
                     }
-                    // A `mark` command blocks the workload until its mark is in the recording.
+                    // A `mark` command blocks the workload until its mark is in the recording. A mark that the workload
+                    // has only printed is not awaited.
                     if is_awaited {
                         agent.send(&AgentRequest::AcknowledgeMarks).await?;
                         waiting.push_back(None);

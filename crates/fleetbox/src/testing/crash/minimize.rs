@@ -89,6 +89,7 @@ async fn try_smaller_state(
     Ok(ShrinkAttempt::Fails)
 }
 
+/// The candidates for shrinking: the state with all its lost blocks restored, then each half, each quarter, and so on.
 fn states_losing_fewer_blocks(state: &CrashState) -> Box<dyn Iterator<Item = CrashState> + '_> {
     Box::new(without_runs(state.lost()).map(|lost| state.losing(lost)))
 }
@@ -99,6 +100,7 @@ pub(super) async fn find_lost_marks(
     pool: &ForkPool<'_, '_>,
     found: &ConfirmedFailure<'_>,
 ) -> Result<Vec<String>> {
+    // Only the check's own verdict says whether the disk lives up to the marks.
     if found.failure.kind != CrashFailure::Check {
         return Ok(Vec::new());
     }

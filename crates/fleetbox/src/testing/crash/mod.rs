@@ -443,7 +443,9 @@ impl CrashTest {
         .await
     }
 
-    /// The models in the order in which they are recorded.
+    /// The models in the order in which they are recorded. The first one is special: the check itself is tested on its
+    /// recording, and only a budget limits its states. Sorting gives that role to the lazy model if it is included,
+    /// whatever order the user has listed them in.
     fn chosen_models(&self) -> Vec<CrashModel> {
         let defaults = if self.runs_once { &DEFAULT_MODELS[..1] } else { &DEFAULT_MODELS };
         let mut models = self.models.as_deref().unwrap_or(defaults).to_vec();

@@ -3,8 +3,9 @@
 //! A budget may end the search at any time. So the states are ranked by class first, and within a class in an order
 //! that covers the whole workload early. Nothing here does I/O.
 //!
-//! A *crash state* is one of the disk contents that a power cut could leave. A *mark* is a line with which the workload
-//! records that the program has acknowledged a change.
+//! A *recording* is the log of a workload's disk requests and marks. A *mark* is a line with which the workload notes
+//! that the program has acknowledged a change. A *crash state* is one of the disk contents that a power cut could
+//! leave.
 
 use super::states::{BlockLoss, PowerCut, follows_mark};
 use crate::model::crash::{CrashModel, DiskEvent};
@@ -32,7 +33,8 @@ enum StateClass {
 const CLASS_COUNT: usize = 4;
 
 impl StatePriority {
-    /// Sorting by this value alone interleaves the classes.
+    /// A sort key that ignores the class, for callers that want a mix of all classes, as when they choose the states
+    /// whose recovery is tested.
     pub(super) fn rank_in_class(self) -> usize {
         self.rank_in_class
     }
@@ -68,6 +70,7 @@ fn classify(model: CrashModel, events: &[DiskEvent], cut: &PowerCut) -> StateCla
         BlockLoss::All if model != CrashModel::Eager && follows_mark(events, cut.point) => {
             StateClass::AtMark
         }
+        // Losing every unflushed block leaves the disk as it was at the last flush, which is in order too.
         BlockLoss::All | BlockLoss::None => StateClass::InOrder,
         BlockLoss::Subset(_) | BlockLoss::Only(_) | BlockLoss::AllBut(_) => StateClass::Subset,
         BlockLoss::Sample(_) => StateClass::Sample,

@@ -53,7 +53,8 @@ enum TimelineLane {
 /// One entry of the timeline, which appears as a box in the drawing and as a row in the table.
 struct TimelineItem {
     lane: TimelineLane,
-    /// The CSS classes of the box and of the row.
+    /// The CSS classes of the box and of the row. The style sheet is shared with the failure pages of other tests, so a
+    /// row borrows a class such as `command` or `fault` just for its appearance.
     box_class: &'static str,
     row_class: &'static str,
     text: String,

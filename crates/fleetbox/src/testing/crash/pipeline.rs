@@ -68,9 +68,12 @@ pub(super) async fn run(
     }
     let settings = test.check_settings();
     let allowed_health = AllowedHealth::new(&test.allowed_health)?.strict_if(test.is_strict);
+    // Only the kernel is watched during the setup and the workload, which may crash their programs on purpose.
     let health = HealthCheck::of_kernel(vm, &allowed_health).await?;
     let disk = prepare(test, &settings, vm, setup).await?;
 
+    // The snapshot precedes the workload, so a fork has none of its processes, cached data or files on other disks. A
+    // check can only learn about the workload from the crash state and the marks.
     test.progress.say("saving the VM");
     // While the claim is held, no cleanup removes the snapshot as abandoned.
     let (name, _claim) = trial::claim(vm.engine(), "crash").await?;
@@ -95,6 +98,8 @@ pub(super) async fn run(
     // The stages have a block of their own, so that the cleanup below also follows an error.
     let stages = async {
         let mut recorder = WorkloadRecorder { test, saved: &saved, workload, expected_flushes: 0 };
+        // Unlike in the later models, a failure here ends the test. This is the recording on which the check is tested,
+        // and without it there is no sign that the workload works at all.
         let first_model = test.chosen_models()[0];
         let first_run = recorder.record(first_model, vm, disk.agent, &health).await?;
         recorder.expected_flushes = first_run.count(DiskEvent::is_barrier);
@@ -208,7 +213,8 @@ impl CrashPipeline<'_, '_, '_> {
     }
 
     /// Records the workload under another model, in a new fork. If that fails, this adds a warning and returns `None`,
-    /// and the test continues without the model.
+    /// and the test continues without the model. The workload has already succeeded once, so it may merely not be
+    /// repeatable in a fork.
     async fn record_in_fork(&mut self, model: CrashModel) -> Result<Option<WorkloadRun>> {
         let saved = self.pool.saved;
         let vm = self.pool.start_vm().await?;
@@ -290,7 +296,7 @@ impl CrashPipeline<'_, '_, '_> {
     }
 
     /// Records the recovery from some of the crash states that have passed, and searches each for a failing second
-    /// power cut.
+    /// power cut. The check serves as the recovery, so a state on which it fails has none to record.
     async fn search_recoveries(
         &mut self,
         runs: &[WorkloadRun],

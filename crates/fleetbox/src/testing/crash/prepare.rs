@@ -72,6 +72,8 @@ pub(super) async fn prepare(
         ));
     }
 
+    // Unmounting writes back whatever the setup has left in the cache, so a user who allows a long setup gets as long
+    // for this. A short workload timeout must not cut it below the agent's usual time.
     let unmount_timeout = test.workload_timeout.max(AGENT_TIMEOUT);
     agent.ask::<()>(AgentRequest::Release, unmount_timeout).await.map_err(|e| {
         e.within(format!("cannot unmount {mount_point} after the setup")).hint(
@@ -79,7 +81,10 @@ pub(super) async fn prepare(
         )
     })?;
 
+    // By default, checks only get an imitated reboot, which keeps the setup's files in `/run` and the like. The report
+    // mentions them.
     let left_by_setup = agent.ask(AgentRequest::VolatileState, AGENT_TIMEOUT).await?;
+    // Each fork inherits a copy of this agent, and reconnecting to it is faster than starting a new one.
     agent.ask::<()>(AgentRequest::ListenForForks, AGENT_TIMEOUT).await?;
     Ok(PreparedDisk { agent, layout: layout.sorted(), left_by_setup })
 }
@@ -105,8 +110,11 @@ async fn create_file_system(
         })?;
     }
 
+    // For a test with a full disk, ext4 must reserve no blocks for root, or it would be full at different times for
+    // different users.
     let will_fill = test.io_faults.contains(&IoFault::Full);
     let request = AgentRequest::Format { user: vm.record().user.clone(), adopt, will_fill };
+    // Formatting includes copying the adopted files, so it also gets the user's timeout if that is longer.
     let timeout = test.workload_timeout.max(AGENT_TIMEOUT);
     agent.ask(request, timeout).await.map_err(|e| {
         let package = match test.file_system {

@@ -157,8 +157,9 @@ impl WorkloadRecorder<'_, '_> {
         })
     }
 
-    /// Like [`WorkloadRecorder::record`], for a recorder whose workload is the check. Returns `None` if the check
-    /// writes nothing.
+    /// Like [`WorkloadRecorder::record`], for a recorder whose workload is the check. The agent stays open, because the
+    /// fork goes on to run other checks. A check may well only read, so writing nothing is no error here, and returns
+    /// `None`.
     pub(super) async fn record_recovery(
         &self,
         id: RecordingId,
@@ -201,6 +202,8 @@ impl WorkloadRecorder<'_, '_> {
         }
 
         let options = mount_options(model, self.test.file_system, &self.test.mount_options);
+        // The list of changed files helps to explain a finding. Recoveries go without it: many of them share one agent,
+        // and Linux limits the fanotify groups that tracking needs to 128 per user.
         let tracks_files = matches!(start, RecordingStart::Setup);
         let begin = AgentRequest::BeginWorkload { options, model: model.as_str(), tracks_files };
         agent

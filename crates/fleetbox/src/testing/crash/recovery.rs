@@ -81,6 +81,8 @@ pub(super) async fn record(
             recoveries.push(recovery);
         }
 
+        // The check has failed without a second power cut, so a failure after one would prove nothing. The recordings
+        // under the earlier models are therefore given up too.
         if let Some(problem) = problem {
             for recovery in recoveries {
                 pool.saved.delete_recording(recovery.id).await?;
@@ -91,7 +93,8 @@ pub(super) async fn record(
                 "the check is recorded as the recovery, so it must pass again on a disk that it has already checked",
             )));
         }
-        // If the check writes nothing under the first model, the others are not tried.
+        // A model only changes when writes reach the disk. So if the check writes nothing under the first one, the
+        // others are not tried.
         if recoveries.is_empty() {
             return Ok(RecoveryRecording::WritesNothing);
         }
@@ -129,6 +132,8 @@ async fn record_under_model(
     let recorder = WorkloadRecorder { test, saved, workload: recover, expected_flushes: 0 };
     let recording = async {
         pool.restart(&mut fork).await?;
+        // This only tells the recorder whether the kernel has survived. The pool runs the fork's full health check
+        // later.
         let health = HealthCheck::of_kernel(&vm, &saved.allowed_health).await?;
         saved.load_state(&vm, crash.recording, &crash.state).await?;
 

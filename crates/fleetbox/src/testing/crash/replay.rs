@@ -99,6 +99,7 @@ impl CrashReplay {
             snapshot,
             allowed_health,
             settings: CheckSettings::from_finding(finding.clone()),
+            // The guest helper that runs in the snapshot may be from another release, so each fork starts a new one.
             has_waiting_agent: false,
             next_recording: AtomicU32::new(first_recording),
         };
@@ -121,7 +122,8 @@ impl CrashReplay {
     }
 
     /// Starts an ephemeral fork with the crash state at its [mount point](CrashReplay::mount_point). Returns the fork
-    /// and the result of mounting the state.
+    /// and the result of mounting the state. The two are separate so that you can also inspect a disk that cannot be
+    /// mounted.
     ///
     /// # Errors
     /// Same as [`VmBuilder::start`](crate::VmBuilder::start). For example, this fails if the image has changed.
@@ -204,6 +206,7 @@ impl CrashReplay {
             ..CrashReport::for_run(&self.run)
         };
         if let Some(failure) = failure {
+            // A key serves to group similar failures. A replay has only one, so these arguments do not matter.
             let key = FindingKey::new(SearchMode::PowerCut, &failure, None);
             let found = ConfirmedFailure { run: &self.run, state: input.state, failure, key };
             let injected = fault.map(|fault| fault.injected);
@@ -245,7 +248,8 @@ impl CrashReplay {
             self.saved.delete_recording(run.id).await?;
         }
 
-        // The lack of a failure only counts as a pass if the fault struck and the check really ran afterwards.
+        // The lack of a failure only counts as a pass if the fault struck and the check really ran afterwards. It does
+        // not run if the error has made the file system read-only, or if the recording has overflowed.
         let was_checked =
             fault_run.is_reached && !fault_run.is_read_only && fault_run.run.is_some();
         if fault_run.page_cache_failure.is_none() && !was_checked {

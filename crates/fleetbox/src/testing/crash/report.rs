@@ -297,6 +297,8 @@ impl CrashReport {
     fn verdict(&self) -> ReportVerdict<'_> {
         ReportVerdict {
             has_finding: self.finding.is_some(),
+            // `unconfirmed` also counts failures that were traced to a reused fork. Their states were checked again in
+            // new forks, so only the unexplained failures in `inconclusive` cast doubt on a pass.
             lacks_evidence: !self.inconclusive.is_empty() || self.lacks_faults(),
             warnings: self.warnings.iter().map(CrashWarning::text).collect(),
             is_strict: self.is_strict,

@@ -97,7 +97,8 @@ impl<'a> Restarts<'a> {
                 None => self.may_read_real_boot_id.set(true),
             },
             Err(e) => {
-                // Without the agent's answer, assume that the check has read everything.
+                // The check may have killed the agent, which is no reason to end the test. Assume that the check has
+                // read everything: that only costs a new fork for each state and a caveat in the report.
                 log::info!("the agent cannot tell what the check has read: {}", e.report());
                 self.note_log_read();
                 self.may_read_real_boot_id.set(true);

@@ -28,7 +28,8 @@ use crate::model::spec::Name;
 use crate::testing::trial;
 
 pub(super) enum RecordingFailure {
-    /// The recording has exceeded its size limit.
+    /// The recording has exceeded its size limit. After an injected I/O error, the caller treats this as a workload
+    /// that hangs, and continues the test.
     Overflow(Error),
     Other(Error),
 }
@@ -159,7 +160,8 @@ impl SavedSetup {
 
     /// Stores all findings so far, which also makes the snapshot outlive the test.
     pub(super) async fn store_findings(&self, findings: &[FindingRecord]) -> Result<()> {
-        // A snapshot has a single record, so the first finding contains the others.
+        // A snapshot has a single record, so the first finding contains the others. It is stored in the oldest format
+        // that can represent it, so that an engine of an earlier release can read most findings.
         let Some((first, others)) = findings.split_first() else { return Ok(()) };
         let record = FindingRecord { others: others.to_vec(), ..first.clone() };
         self.snapshot.engine.keep_finding(self.name.clone(), record.with_oldest_format()).await

@@ -175,7 +175,9 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         let mut unattributed_problem = None;
         let mut confirmed = Vec::new();
 
-        // Each round checks the open cases, and then deals with one reason why the result is not final yet.
+        // Each round checks the open cases, and then deals with one reason why the result is not final yet. A failure
+        // comes first, because once it is confirmed the passes usually no longer matter. Only when none is left are the
+        // two shortcuts verified: the deferred health checks, and then the reuse of forks.
         while confirmed.is_empty() || self.test.finds_all {
             self.sweep().await?;
             if let Some(index) = self.earliest_failure() {
@@ -194,6 +196,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
             }
         }
 
+        // If checking again has not produced a finding, the logged problem remains unexplained, which makes the test
+        // inconclusive.
         if confirmed.is_empty() {
             report.add_unattributed_problem(unattributed_problem);
         }
@@ -346,6 +350,8 @@ impl<'a, 'c> CrashSearch<'a, 'c> {
         if in_used_fork {
             let used_fork = self.pool.any_fork().await?;
             if self.pool.check_uncrashed(used_fork, run).await?.is_some() {
+                // This failure is explained, and its state is checked again. So it is only counted, and does not make
+                // the test inconclusive as the one below does.
                 report.unconfirmed += 1;
                 self.start_over_with_fresh_forks().await;
                 return Ok(None);

@@ -67,6 +67,7 @@ impl CheckSettings {
 
     /// Builds the stored record of a state that fails with these settings. The caller adds its causes and its fault.
     pub(super) fn into_finding(self, recording: RecordingId, state: CrashState) -> FindingRecord {
+        // A stored `/data` would be read back as an existing `Directory`, so `Empty` is stored as no mount point.
         let mount_point = match self.disk_role {
             DiskRole::Empty => None,
             _ => Some(self.mount_point().to_owned()),

@@ -39,7 +39,8 @@ pub(super) enum BlockLoss {
     Subset(u8),
     Only(Range<usize>),
     AllBut(Range<usize>),
-    /// The seeded random subset with this number. See [`StateRules::sample_loses`].
+    /// The seeded random subset with this number. It ignores units, so it can also lose just some of the file system's
+    /// own blocks. See [`StateRules::sample_loses`].
     Sample(usize),
 }
 
@@ -153,6 +154,8 @@ impl StateRules<'_> {
             }
 
             let units = hashes.unit_count();
+            // Of several losses that leave the same disk, the first is kept. With nothing unflushed that is `All`,
+            // which the search checks early if it follows a mark.
             let mut losses = vec![BlockLoss::All, BlockLoss::None];
             if units > 1 {
                 if points_with_subsets.is_multiple_of(stride) {

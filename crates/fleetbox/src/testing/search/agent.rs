@@ -224,8 +224,8 @@ impl MemberAgent {
         let mut command = if is_parked {
             Command::handover(vm.session(), RUN_DIR)
         } else {
-            // The server and the clients inherit the agent's login, so it is started like a user's command, without
-            // preferring the guest agent.
+            // The server and the clients inherit this agent's login, so it is started like a user's command. It does
+            // not prefer the *guest agent*, the separate root process that runs commands without SSH.
             vm.python(&guest::cluster::AGENT)
         };
         let mut channel = ProgramChannel::open(&mut command, AGENT_NAME, LINE_BYTES_MAX).await?;
@@ -286,7 +286,8 @@ impl MemberAgent {
         self.send(UNAWAITED_ID, request);
     }
 
-    /// Sends several requests to a long-lived client in one message. The client replies to them in order.
+    /// Sends several requests to a long-lived client in one message. The client replies to them in order. Unlike a
+    /// shell command, they cannot be cancelled, so dropping an answer only means that its reply is ignored.
     pub(super) fn send_lines(&self, client: usize, requests: &[String]) -> Vec<PendingAnswer<'_>> {
         let mut answers = Vec::new();
         let mut lines = Vec::new();

@@ -177,12 +177,14 @@ impl<'a> Exploration<'a> {
         if progress.has_stopped {
             return Ok(None);
         }
+        // The plan is fetched before the time is checked, to find out whether the limit makes the search skip anything.
         let Some(named) = plans.next().transpose()? else { return Ok(None) };
         if !progress.is_out_of_time() {
             return Ok(Some(named));
         }
 
-        // Skipping a scenario or the user's own plan causes a warning. Skipping random plans does not.
+        // Skipping the user's own plan or a scenario (one of the built-in sequences of faults) leaves out something
+        // that was asked for, and causes a warning. Random plans are only a sample, so skipping them does not.
         progress.has_stopped = true;
         if named.scenario.is_some() || self.settings.plan.is_some() {
             let message = format!("the time ran out before {}", named.origin);
@@ -218,6 +220,8 @@ impl<'a> Exploration<'a> {
             return Ok(first);
         }
 
+        // These are the failures that depend on a timeout, such as a missing recovery. Overload cannot lose data or
+        // crash a server, so any other failure counts at once.
         let overload_failure =
             first.failure.as_ref().filter(|failure| OVERLOAD_ANOMALIES.contains(&failure.kind));
         let first_message = match (overload_failure, overload_warning) {
@@ -312,8 +316,9 @@ impl<'a> Exploration<'a> {
             measurements: self.measurements.clone(),
         };
 
-        // Shrinking takes many more runs, which may fail or be interrupted. So the finding is stored and published
-        // first, and every later error only becomes a warning.
+        // Shrinking takes many more runs, which may fail or be interrupted. So the finding is first stored, and
+        // published in the interim report that an interrupted search leaves, and every later error only becomes a
+        // warning.
         let mut stored = StoredFinding::new(test, trial::unique("finding")?, finding);
         stored.set_failing_run(failure, result.history, result.logs);
         let mut write_result = stored.write();

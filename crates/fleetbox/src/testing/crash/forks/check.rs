@@ -113,6 +113,8 @@ impl<'c> ForkPool<'_, 'c> {
         // The fork counts as broken until the check has ended, so it is never reused after one of the early returns.
         fork.is_used = true;
         fork.is_broken = true;
+        // Only a new boot ID with the old journal can mislead a check that reads the logs. The uncrashed disk is
+        // checked without a new boot ID.
         let ends_at_log_read = interruption == Interruption::PowerCut && !restarts_journal;
         let timeout = self.saved.settings.check_timeout;
         let failure = tokio::select! {
@@ -132,6 +134,7 @@ impl<'c> ForkPool<'_, 'c> {
                 return Ok(Some(CheckFailure::new(CrashFailure::Health, message)));
             }
         }
+        // The guest has survived, so a failed mount or check does not rule out reusing the fork.
         fork.is_broken = false;
 
         fork.owes_health_check = true;

@@ -204,6 +204,7 @@ impl<'a, 'c> ForkPool<'a, 'c> {
             return Ok(idle);
         }
 
+        // No fork is idle, so there are none to retire for their memory, as `start_vm` would do.
         let vm = tokio::select! {
             biased;
             () = unneeded => return Ok(None),
@@ -214,7 +215,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         Ok(Some(fork))
     }
 
-    /// Returns a fork in which no check has run.
+    /// Returns a fork in which no check has run. Use it to confirm a result, which the leftovers of an earlier check
+    /// must not influence.
     pub(super) async fn fresh_fork(&self) -> Result<CheckFork> {
         let unused = self.idle.borrow_mut().extract_if(.., |fork| !fork.is_used).next();
         if let Some(fork) = unused {
@@ -251,7 +253,8 @@ impl<'a, 'c> ForkPool<'a, 'c> {
         start.await
     }
 
-    /// Makes a new VM ready for checks: connects to its agent, and has the agent remember the state to restore later.
+    /// Makes a new VM ready for checks: connects to its agent, and has it take the *baseline*, a record of the clean
+    /// guest to which it returns after each check.
     pub(super) async fn prepare_fork(&self, vm: Vm) -> Result<CheckFork> {
         let (health, mut agent) = tokio::try_join!(
             HealthCheck::begin_on_new_vm(&vm, &self.saved.allowed_health),

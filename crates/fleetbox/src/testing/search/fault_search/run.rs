@@ -104,6 +104,8 @@ impl SearchRuns<'_> {
         if !wants_control || acknowledged == 0 || !fork.plan_kinds().contains(&PlanKind::Pause) {
             return Ok(None);
         }
+        // `duration / acknowledged` is the usual time between two acknowledgements. The control waits for a few of
+        // those.
         let control_time = (duration * CONTROL_OPERATIONS / acknowledged).max(CONTROL_TIME_MIN);
         self.run_paused_control(fork, control_time).await
     }
@@ -133,7 +135,8 @@ impl SearchRuns<'_> {
         )))
     }
 
-    /// Runs the workload during the plan and for `extra_time` after it, and then checks the fork.
+    /// Runs the workload during the plan and for `extra_time` after it, and then checks the fork. Only the baseline
+    /// needs extra time, because its plan is empty and would end at once.
     async fn run_plan(
         &self,
         fork: &Cluster,
@@ -158,6 +161,8 @@ impl SearchRuns<'_> {
                 run_check(self.check, fork, &result.history, self.search.timeout).await?;
         }
 
+        // A run reports a single failure. A server's exit takes precedence over the workload's or the check's failure,
+        // and the guests' health is only consulted if there is neither.
         if let Some(servers) = &servers {
             servers.log_output_tail();
         }
@@ -253,6 +258,7 @@ impl SearchRuns<'_> {
 
     /// Fails the run if a guest kernel has failed. The guests' other health problems become warnings.
     async fn add_health_problems(&self, fork: &Cluster, result: &mut RunResult) -> Result<()> {
+        // The last argument lists the members whose files were corrupted on purpose. Only a fault test does that.
         let health = guest_health(fork, &self.allowed, &[]).await?;
         result.failure =
             health.kernel_failures.map(|message| RunFailure::new(Anomaly::Kernel, message));

@@ -70,6 +70,8 @@ impl FaultTest {
         let first_run = site.forks.with_fork(async |fork| {
             let run = TestRun::new(self, fork, &initial_profile, &no_faults, None)?;
             let mut result = self.run_without_faults(&run, check, profile, report).await?;
+            // This is only set if the run has passed, and the VMs and the user's settings allow forks of running
+            // servers.
             if profile.can_be_saved {
                 site.save(&run, profile).await;
             } else if result.has_passed() {
@@ -123,6 +125,8 @@ impl FaultTest {
             profile.members = run.labels();
             profile.servers = run.clients.servers.profiles().await?;
             profile.kinds = supported_fault_kinds(run.fork, &run.vms, &profile.servers).await?;
+            // Unlike `start_time`, which ends when the cluster first works, this is the servers' age before their first
+            // fault. Later runs that start their own servers wait as long, unless the test has a ready command.
             profile.formation_time = servers_started.elapsed();
             profile.can_be_saved = run.can_be_saved();
         }
@@ -186,8 +190,9 @@ impl FaultTest {
         Ok(())
     }
 
-    /// Runs the second part of the baseline, after which the cluster is unusable. If the control makes the test
-    /// inconclusive, this returns the reason.
+    /// Runs the second part of the baseline, after which the cluster is unusable. If the control fails, this returns
+    /// the reason, and no plan runs, because no fault would reach the clients. If the control cannot run, that is only
+    /// added to `report.inconclusive`, so that the plans can still find a bug.
     async fn measure_under_faults(
         &self,
         run: &TestRun<'_>,
@@ -214,6 +219,8 @@ impl FaultTest {
                 Box::pin(self.measure_storage(fork, run, leader, &mut report.warnings)).await?;
         }
 
+        // The control leaves the servers paused. So it comes after the measurements, and after the verdict on their
+        // history.
         *failover_run = Some(run.finish(Ok(()), None).await?);
         if run.clients.servers.has_trouble() {
             let message =
@@ -228,6 +235,8 @@ impl FaultTest {
         }
 
         let control_problem = self.run_paused_control(run, profile, report).await?;
+        // A pause only tests leases if it stops the VM's clocks. The agent can measure that while the servers are
+        // paused.
         if self.may_pause_a_vm() && has_several_members && profile.kinds.contains(&PlanKind::Pause)
         {
             profile.pause_stops_clocks = pause_stops_clocks(fork, run).await?;
@@ -318,7 +327,8 @@ fn require_replies_since(clients: &Clients<'_>, since: Instant) -> Result<()> {
     Ok(())
 }
 
-/// Finds out which members accept writes and reads. Without a leader command, that may also identify the leader.
+/// Finds out which members accept writes and reads. Without a leader command, that may also identify the leader. A
+/// *probe* runs a command once on each member, and returns the members on which it succeeded.
 async fn find_member_abilities(run: &TestRun<'_>, profile: &mut SystemProfile) {
     let writers = run.clients.probe(ClientCommand::Write).await;
     let readers = find_reading_members(run).await;
@@ -399,6 +409,8 @@ async fn supported_fault_kinds(
         kinds.push(PlanKind::Damage);
     }
 
+    // A *durable* disk loses its unflushed writes in a power cut. These faults delay its flushes, or choose what it
+    // loses.
     let all_have_durable_disks =
         join_all(vms.iter().map(|vm| vm.durable_disks(None))).await.iter().all(Result::is_ok);
     if all_have_durable_disks {

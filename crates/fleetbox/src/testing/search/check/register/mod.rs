@@ -1,5 +1,6 @@
 //! Checks that the history of a register with reads, writes and compare-and-set is linearizable. A *register* holds a
-//! single value, which each write replaces.
+//! single value, which each write replaces. A *history* lists the clients' operations. Time in it is an *event index*,
+//! a counter that advances at each start and each end of an operation or a fault.
 //!
 //! A history is *linearizable* if its operations can be put in one sequence such that:
 //!

@@ -1,8 +1,11 @@
-//! Checks the history of a set, to which clients add each number at most once. It takes linear time.
+//! Checks the history of a set, to which clients add each number at most once. It takes linear time. A *history* lists
+//! the clients' operations. Time in it is an *event index*, a counter that advances at each start and each end of an
+//! operation or a fault.
 //!
 //! A value is *known* from the moment its write is acknowledged or a read returns it, whichever comes first. Every read
 //! that begins after that moment must return it. *Final reads* are made on all members after the faults have been
-//! healed and the members have had time to catch up. The checker reports the first of these anomalies that it finds:
+//! healed and the members have had time to catch up; one such read on each member is a *round*. The checker reports the
+//! first of these anomalies that it finds:
 //!
 //! 1. *Unexpected*: a read returns a value whose write never happened, definitely failed, or began after the read.
 //!    *Duplicated*: a read returns a value twice.

@@ -124,10 +124,14 @@ impl Clients<'_> {
             has_succeeded = self.run_batch(client, ClientCommand::Write, batch_size).await;
             self.progress.send_modify(|progress| progress.writes_in_flight -= 1);
 
-            // The limits in `pace` apply to all writers together, so assume that each has sent such a batch.
+            // `pause_after` limits the number of operations in the history, and `pause_for_growth` the size of the set,
+            // which every read must return. Both are minimum times, so the longer one applies. They hold for all
+            // writers together, so assume that each has sent such a batch.
             let pause_for_growth =
                 self.progress.borrow().set.write_pause(batch_size * self.writer_count());
             let pause = self.pause_after(batch_size, has_succeeded).max(pause_for_growth);
+            // Batches grow while writes succeed. After a failure the writer starts again with one write, rather than
+            // sending a whole batch to a member that may be down.
             batch_size = if has_succeeded && self.may_batch_writes() {
                 pace::next_batch(batch_size, began.elapsed().max(pause))
             } else {

@@ -255,8 +255,8 @@ impl<'a> Clients<'a> {
     /// Call this at the end of the load if the cluster will be saved. An interrupted client is killed, and every fork
     /// would have to start it again.
     pub(super) async fn drain(&self) {
-        // A long-lived client must show that it answers each request, so it gets the full operation timeout. A shell
-        // command may hang on a follower, and is not worth a long wait.
+        // A long-lived client must show that it answers each request, so it needs no limit here: each of its operations
+        // ends at the operation timeout anyway. A shell command may hang on a follower, and is not worth a long wait.
         let limit =
             if self.test.load.client.is_some() { Duration::MAX } else { COMMAND_DRAIN_TIME };
         let _hold = self.hold(HeldClients::All, |_| true);

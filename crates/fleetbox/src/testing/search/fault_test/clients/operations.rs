@@ -199,6 +199,7 @@ impl Clients<'_> {
         mut requests: Vec<ClientRequest>,
         on_output: &mut (dyn FnMut(ClientRequest, ClientOutput) + Send),
     ) {
+        // Only writes to a set come in batches, and only for a long-lived client. So the first request speaks for all.
         let timeout_min = self.read_time_allowance(&requests[0]);
         let mut timer = pin!(self.wait_for_timeout(client.member, timeout_min));
 
@@ -215,6 +216,7 @@ impl Clients<'_> {
             return;
         }
 
+        // A long-lived client keeps running after a timeout, and its late replies are ignored.
         let lines: Vec<_> = requests.iter().map(ClientRequest::long_lived_line).collect();
         let pending_answers = agent.send_lines(client.number, &lines);
         for (request, pending) in requests.into_iter().zip(pending_answers) {
@@ -317,8 +319,8 @@ impl Clients<'_> {
                 return;
             }
 
-            // Operations can complete out of order, so keep the latest start.
             progress.slowest_success = progress.slowest_success.max(began.elapsed());
+            // Operations can complete out of order, so keep the latest start.
             if command == ClientCommand::Read {
                 member.has_read = true;
                 progress.last_read_began = progress.last_read_began.max(Some(began));
