@@ -89,7 +89,10 @@ impl Setup {
         Self {
             identity: SetupIdentity {
                 name: name.to_owned(),
+                // A change to any of these named texts runs the setup again. The name appears in the reason, as in "its
+                // code changed".
                 parts: [("its code".to_owned(), version.to_owned())].into(),
+                // The project and the environment count as inputs, until `inputs_complete` says otherwise.
                 may_read_unseen: true,
                 is_strict: env::is_strict(),
                 projects,
@@ -174,7 +177,8 @@ impl Setup {
     }
 
     /// Panics unless the function is defined in one of these crates. The macro cannot hash source code elsewhere, so it
-    /// would miss changes.
+    /// would miss changes. It passes the names of the test's own crate and of its package, which differ in an
+    /// integration test.
     #[doc(hidden)]
     pub fn of_crates(self, crates: [&str; 2]) -> Self {
         let is_own = crates

@@ -58,6 +58,8 @@ pub trait SetupReturn<const IS_ASYNC: bool> {
 
 impl<T: Outcome> SetupReturn<false> for T {
     fn finish(self, call: &SetupCall<'_>) -> SetupEnd {
+        // A blocking function cannot be cancelled, and has already returned. If it did so after the deadline, that
+        // counts as a timeout, whatever its result.
         call.limit.left().map(|_| self.failure().map_or(Ok(()), Err))
     }
 }

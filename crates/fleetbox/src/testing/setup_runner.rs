@@ -197,7 +197,8 @@ impl Setup {
         Ok(saved?)
     }
 
-    /// Stores the snapshot, unless a declared input changed while the setup ran.
+    /// Stores the snapshot, unless a declared input changed while the setup ran. The VMs might then contain either
+    /// version of something that the test is known to depend on, so the caller runs the setup again.
     async fn save(
         &self,
         key: &SetupKey,
@@ -209,8 +210,9 @@ impl Setup {
         if let Some(changed) = inputs.changed_declared.clone().or(changed_part) {
             return Ok(SetupAttempt::InputChanged { changed });
         }
-        // An undeclared input changed while the setup ran, perhaps because the setup wrote it. The snapshot cannot be
-        // reused then, but this test may still run on it, unless it is strict.
+        // An undeclared input changed while the setup ran, perhaps because the setup wrote it, in which case another
+        // attempt would change it again. The snapshot cannot be reused then, but this test may still run on it, unless
+        // it is strict.
         if let Some(why) = inputs.unsettled() {
             let message = format!("the setup {} cannot be cached: {why}", self.identity.name);
             if self.identity.is_strict {
@@ -250,6 +252,7 @@ async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
         }
     }
     try_join_all(now.iter().map(check_new_login)).await?;
+    // A failed flush only matters to a test that cuts the power, so it prints a note instead of failing the setup.
     join_all(now.iter().map(flush_writes)).await;
     Ok(())
 }

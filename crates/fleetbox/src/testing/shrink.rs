@@ -41,7 +41,7 @@ pub(super) async fn shrink<T: PartialEq>(
 }
 
 /// The candidates for delta debugging: the empty list, then the list without each half, without each quarter, and so on
-/// down to single items.
+/// down to single items. A *run* here is the range of consecutive items that a candidate leaves out.
 pub(super) fn without_runs<T: Clone>(items: Vec<T>) -> impl Iterator<Item = Vec<T>> {
     let count = items.len();
     let lengths = std::iter::successors(Some(count.max(1)), |length| {

@@ -18,7 +18,8 @@ pub(super) fn skip<T: Outcome>(test: &str, why: &str) -> T {
     // Unlike `eprintln!`, a direct write is not captured by libtest. If it fails, there is nowhere to report that.
     let _ = writeln!(std::io::stderr(), "{test} skipped: {why}");
     let mut skipped = unpoisoned(&SKIPPED);
-    // Under nextest each test has a process of its own, so a summary would only repeat the line above.
+    // The first skipped test registers the summary. Under nextest each test has a process of its own, so a summary
+    // would only repeat the line above.
     if skipped.is_empty() && env::os(env::NEXTEST).is_none() {
         at_exit::call(print_summary);
     }

@@ -51,6 +51,8 @@ impl TestStart {
         let host = match (&self.from, requests) {
             // A snapshot can only be forked on the host that stores it.
             (Some(snapshot), _) => snapshot.engine.clone(),
+            // `now` blocks until the host is chosen. The empty list is for the names of existing VMs, and a test has
+            // none yet.
             (None, Ok(requests)) => now(hosts.place(&[], &requests, requirements))?,
             (None, Err(_)) => return Ok(self),
         };

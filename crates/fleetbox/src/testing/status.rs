@@ -141,7 +141,8 @@ impl StartStatus {
             if stderr::can_redraw() {
                 let mut owner = unpoisoned(&LINE_OWNER);
                 // A start that has had slow work takes the line whenever its activity changes. So the line shows the
-                // test that is making progress rather than those waiting for it.
+                // test that is making progress rather than those waiting for it. Any other start only draws if the line
+                // has no owner (a count of 0), or if it already owns the line.
                 if is_new && *is_long || owner.strong_count() == 0 || owner.ptr_eq(&this) {
                     owner.clone_from(&this);
                     // The test's name comes last, because a narrow terminal cuts off the end.

@@ -45,7 +45,9 @@ pub(super) fn alert(text: &str) {
 
 fn print_lines(text: &str, copy_to_terminal: bool) {
     let text = harmless(text.as_bytes()) + "\n";
+    // Erase any status line below the cursor, which the text would otherwise overwrite only in part.
     write(std::io::stderr(), &format!("{}{text}", if can_redraw() { ERASE } else { "" }));
+    // If standard error is the terminal, a copy would show the message twice.
     if copy_to_terminal
         && !std::io::stderr().is_terminal()
         && let Some(terminal) = terminal()
@@ -67,6 +69,7 @@ pub(super) fn draw(line: &str) {
 /// Prints the start or end of a guest command, for `FLEETBOX_TRACE`.
 pub(super) fn trace(test: &str, TranscriptEntry { vm, label, took, end, .. }: &TranscriptEntry) {
     let end = match end {
+        // The command has only just started.
         End::None => return say(&format!("{test}: {vm}$ {label}")),
         End::Done => "done".to_owned(),
         End::Status(status) => status.to_string(),

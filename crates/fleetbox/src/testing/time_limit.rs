@@ -1,4 +1,4 @@
-//! Enforces the timeout of a test's body.
+//! Enforces the timeout of a test's *body*, the user's function that receives the VMs.
 //!
 //! An async body is cancelled when its [`BodyLimit`] expires. That is impossible while a body blocks its thread, so a
 //! watchdog thread destroys the VMs a little later, which makes the body's calls to them fail.
@@ -35,6 +35,8 @@ impl BodyLimit {
 
     /// The remaining time, or `None` after the deadline.
     pub(super) fn left(&self) -> Option<Duration> {
+        // `time_paused` is a total that includes the pauses before the body. Adding those to `elapsed` cancels them
+        // out.
         let elapsed = self.began.elapsed() + self.paused_before;
         // A body without a timeout has a limit of `Duration::MAX`.
         self.limit.saturating_add(time_paused(&self.cluster)).checked_sub(elapsed)
@@ -59,6 +61,7 @@ impl TimeoutWatchdog {
         let (cancel, cancelled) = mpsc::channel();
         limit.limit = limit.limit.saturating_add(WATCHDOG_GRACE);
         std::thread::spawn(move || {
+            // A breakpoint may move the deadline during the wait, so it is checked again after each timeout.
             while let Some(left) = limit.left() {
                 if cancelled.recv_timeout(left) != Err(RecvTimeoutError::Timeout) {
                     return;

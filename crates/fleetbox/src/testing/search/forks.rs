@@ -69,6 +69,8 @@ impl ForkSource {
         let members = saved_members
             .map(|saved| template.clone().labelled(saved.record.label().clone()))
             .collect();
+        // `every` contains the options that all members share. Setting it makes the VMs a cluster, even if there is
+        // only one.
         Self::new(TestStart { every: Some(template), members, from: Some(snapshot.clone()) })
     }
 
@@ -79,6 +81,7 @@ impl ForkSource {
     ) -> Result<T> {
         let fork = match self.already_running.take() {
             Some(fork) => fork,
+            // `fleet` starts the VMs, with names that are based on "search", and `take` converts them to a `Cluster`.
             None => Cluster::take(Box::pin(self.start.fleet("search")).await?),
         };
         log::debug!("{} is running", fork.name());
@@ -109,26 +112,40 @@ pub(super) async fn run_check(
     Ok(result?.map(|message| RunFailure::new(Anomaly::Check, message)))
 }
 
-/// Runs the health check on every VM of the fork, and groups the problems by what they mean for the verdict.
+/// Runs the health check on every VM of the fork, and sorts the problems that are not `allowed` into four groups:
 ///
-/// Crashes on the members in `damaged_labels` are ignored, because the test has corrupted their files.
+/// - `kernel_failures`: a panic, an oops or a `BUG`. These fail the run.
+/// - `kernel_reports`: a kernel `WARNING`, any other stack trace, or an unexpected reset. These only cause a warning.
+/// - `crashes`: a process has crashed or run out of memory. These fail a fault test's run.
+/// - `unreadable`: a guest's logs could not be read, and may hide a problem. This makes a fault test's run
+///   inconclusive.
+///
+/// A fault search, in which the user writes the workload and the check, only warns about the last two groups. All other
+/// problems are dropped on purpose: the injected faults can cause I/O errors and failed systemd units, and a busy host
+/// can cause lockups and stalls.
+///
+/// Crashes on the members in `damaged_labels` are ignored, because the test has corrupted their files, and a server may
+/// answer that by crashing.
 pub(super) async fn guest_health(
     fork: &Cluster,
     allowed: &AllowedHealth,
     damaged_labels: &[&str],
 ) -> Result<GuestHealth> {
+    // No check was begun when the fork started, so read each console from its beginning. A guest that does not answer
+    // within a short time is reported as `Ailment::Unreadable`.
     let check_vm =
         async |vm| HealthCheck::for_whole_console(&vm, allowed).findings_with_short_wait().await;
     let all_problems = try_join_all(fork.iter().map(check_vm)).await?.concat();
     let problems = allowed.unexpected(&all_problems);
 
+    // The type `Finding` is one health problem, not a failed run's report.
     let report = |title: &str, is_in_group: &dyn Fn(&Finding) -> bool| {
         let group: Vec<_> =
             problems.iter().filter(|problem| is_in_group(problem)).cloned().collect();
         if group.is_empty() { None } else { Some(format!("{title}:\n{}", health_report(&group))) }
     };
-    // `counts_during_boot` selects the kernel's reports and unexpected resets. It leaves out lockups and stalls, which
-    // a busy host can cause.
+    // No boot is involved here. `counts_during_boot` is used because it selects the same problems: the kernel's reports
+    // and unexpected resets, without lockups and stalls.
     let is_kernel_report =
         |problem: &Finding| problem.counts_during_boot() && !problem.is_kernel_failure();
     let is_crash = |problem: &Finding| {
@@ -180,6 +197,8 @@ pub(super) async fn member_logs(fork: &Cluster, servers: Option<&Servers>) -> Ve
 
 /// Returns the end of the guest's journal, or the reason why it cannot be read.
 async fn read_journal(vm: &Vm) -> String {
+    // `prefer_agent` avoids SSH, which the test may have broken. `for_fleetbox` keeps the command out of the list of
+    // the test's own commands.
     let mut command = vm.shell(JOURNAL);
     let output = command
         .sudo()
@@ -190,6 +209,7 @@ async fn read_journal(vm: &Vm) -> String {
         .output()
         .await;
     match output {
+        // `harmless` makes the guest's text safe to print.
         Ok(output) => harmless(&output.stdout),
         Err(e) => format!("cannot read it: {}", e.line()),
     }

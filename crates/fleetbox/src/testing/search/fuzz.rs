@@ -17,6 +17,8 @@ pub(crate) fn cluster_agent(data: &[u8]) {
     let mut state = ServerState::new(ServerProfile::default(), History::new());
     for line in &lines {
         let Ok(event) = json::from_slice(line) else { continue };
+        // As on a real connection, answers to requests are taken out first. No request is waiting here, so they are
+        // dropped, and only the other events reach the server's state.
         let Some(event) = deliver_answers(event, &drop) else { continue };
         if let Some(
             ServerTrouble::Crashed(message)

@@ -85,12 +85,14 @@ impl StoredFinding {
     fn write_files(&mut self) -> Result<()> {
         let logs: Vec<_> =
             self.logs.iter().map(|log| format!("== {}\n{}\n", log.title, log.text)).collect();
+        // `drawn` is the plan before shrinking. `redacted` masks secrets, which the guests' output may contain.
         let mut files = vec![
             (PLAN_FILE, self.plan_text()),
             ("original-plan.txt", self.finding.drawn.to_string()),
             ("history.json", redacted(&self.finding.history.to_json())),
             ("logs.txt", redacted(&logs.concat())),
         ];
+        // The page links to the files so far. `failure.txt` needs no link, because the page itself shows that text.
         let page = self.page(files.iter().map(|(name, _)| *name));
         files.push(("failure.txt", redacted(&self.finding.description())));
         files.push((PAGE, page));

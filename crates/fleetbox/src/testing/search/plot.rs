@@ -47,7 +47,8 @@ pub(super) struct LatencyPlot {
 }
 
 impl LatencyPlot {
-    /// Returns the chart as an `<svg>` element. The operations whose indexes are in `evidence` are circled.
+    /// Returns the chart as an `<svg>` element. The operations whose indexes are in `evidence` show the failure, and
+    /// are circled.
     pub(super) fn draw(log: &HistoryLog, evidence: &BTreeSet<usize>) -> String {
         // A run that was restored from a snapshot inherits the operations from before it. The chart leaves out their
         // time.
@@ -75,6 +76,7 @@ impl LatencyPlot {
             for operation in log.own_operations().iter().filter(is_in_panel).step_by(stride) {
                 plot.add_point(operation, css_class(operation), POINT_RADIUS_PX);
             }
+            // The evidence is drawn separately, so that the sampling by `stride` cannot leave it out.
             for operation in
                 evidence.iter().map(|index| &log.operations[*index]).filter(is_in_panel)
             {

@@ -1,4 +1,5 @@
-//! The result of running one fault plan. A front end produces it, and `explore` adds it to the search's report.
+//! The result of running one fault plan. A fault test or a fault search produces it, and `explore` adds it to the
+//! search's report.
 
 use super::forks::MemberLog;
 use super::history::History;
@@ -10,6 +11,7 @@ pub(super) struct RunResult {
     pub failure: Option<RunFailure>,
     /// Why the run does not count as a pass, although it has shown no bug.
     pub inconclusive: Option<SearchWarning>,
+    /// Doubts for the report that, unlike `inconclusive`, do not keep this run from passing.
     pub warnings: Vec<SearchWarning>,
     /// The number of faults that were too short or too slight to have a measurable effect.
     pub unobserved_faults: usize,

@@ -129,6 +129,10 @@ impl ServerState {
     }
 
     /// Returns the trouble if the exit is a problem, and otherwise logs why it is not.
+    ///
+    /// The agent has already chosen the `cause`. It tells the server's *programs*, which ran throughout the test's
+    /// first run, from its other processes. `Worker` means that a fatal signal, such as SIGSEGV, has ended one of those
+    /// others, and `Crash` that the server has ended and no other cause applies.
     fn classify_exit(
         &mut self,
         label: &str,
@@ -180,6 +184,8 @@ impl ServerState {
             }
             ExitCause::Crash | ExitCause::Worker => {
                 self.add_note(&description);
+                // Both results end the run. But restoring a snapshot can make a correct server exit, so only `Crashed`
+                // is always a bug.
                 if exit.code.is_some_and(is_crash_signal) {
                     return Some(ServerTrouble::Crashed(description));
                 }

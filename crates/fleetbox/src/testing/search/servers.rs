@@ -313,6 +313,7 @@ impl Servers {
 
         member.state().add_note(if is_parked { "forked" } else { "started" });
         agent.call::<()>(self.first_request(member, index, vm, is_parked)).await?;
+        // Only now does `ServerMember::agent` return the new agent, so no other request can precede its configuration.
         member.state().is_on = true;
         member.agent.send_replace(Some(Arc::new(agent)));
         Ok(())
@@ -332,6 +333,7 @@ impl Servers {
 
         let is_member = index < self.members.len();
         let server = is_member.then(|| self.server_settings(&state, is_real_guest));
+        // `before_jump` is a script that stops the guest's time service, which would undo a planned clock jump.
         let will_jump = is_real_guest && self.rules.will_move_clocks;
         let before_jump = will_jump.then(|| guest::faults::BEFORE_JUMP.code());
         if is_parked {
@@ -351,7 +353,9 @@ impl Servers {
         MemberRequest::Configure {
             variables,
             scripts,
+            // A server may identify itself by the machine ID, so the agent restores the ID from before the fork.
             machine_id: state.machine_id.clone(),
+            // The agent sends test packets to these addresses, to observe network faults.
             addresses: if is_real_guest { self.addresses.clone() } else { Vec::new() },
             before_jump,
             server,

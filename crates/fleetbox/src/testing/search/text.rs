@@ -80,6 +80,8 @@ impl FailingPlan {
             Anomaly::Stale => Some("--allow-stale"),
             Anomaly::Duplicated => Some("--allow-duplicates"),
             Anomaly::Diverged => Some("--allow-divergence"),
+            // `Crash` also covers fatal signals and other processes. The hint is only for a server that has chosen to
+            // exit, and only the message tells the cases apart.
             Anomaly::Crash if self.message.contains("exited with code") => {
                 Some("--allow-exit CODE")
             }
@@ -161,6 +163,7 @@ impl fmt::Display for SearchReport {
             return write!(f, "none of the {} fault plans failed", self.plans);
         };
         write!(f, "{plan}# failed in {failures} of {repeats} repeats; shrunk from ")?;
+        // `drawn` is the plan before shrinking. Only a random plan has a seed.
         match drawn.seed() {
             Some(seed) => writeln!(f, "plan {}, with seed {seed}", self.plans)?,
             None => writeln!(f, "{origin}")?,

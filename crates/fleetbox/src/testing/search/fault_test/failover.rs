@@ -35,7 +35,8 @@ impl FaultTest {
     /// Returns the failover time, or `None` if there is no failover within the recovery timeout. It also sets the
     /// profile's `writes_alone` if an isolated member acknowledges a write. The clients must be writing.
     ///
-    /// If the leader is unknown, each member is isolated in turn, and the longest time counts.
+    /// If the leader is unknown, each member is isolated in turn, and the longest time counts. Isolating a follower
+    /// causes no failover, so that time belongs to the real leader.
     pub(super) async fn measure_failover(
         &self,
         run: &TestRun<'_>,

@@ -56,8 +56,8 @@ impl FaultTest {
         test
     }
 
-    /// Also sends `ID cas EXPECTED VALUE` to the [long-lived client](FaultTest::with_client), which implies a
-    /// [register](FaultTest::register).
+    /// Also sends `ID cas EXPECTED VALUE` to the [long-lived client](FaultTest::with_client), which compares and sets a
+    /// value. The test then uses a [register](FaultTest::register), a single value, instead of a set of numbers.
     pub fn client_cas(mut self, has_cas: bool) -> Self {
         self.load.has_client_cas = has_cas;
         self
@@ -70,9 +70,11 @@ impl FaultTest {
     }
 
     /// Runs this command before the cluster is saved, for up to an hour, on a member that accepts writes. It may store
-    /// any data that reads do not show, and numbers up to 100,000, which every run then checks. With
-    /// [`FaultTest::damage`], they must be below 96,000. A value that is lost while the command runs is only noticed if
-    /// it has printed the line `stored VALUE`.
+    /// any data that the test's reads do not return.
+    ///
+    /// It may also add numbers to the set that the clients read, and every run then checks that they survive. Those
+    /// numbers must stay below the clients' own: at most 100,000, or below 96,000 with [`FaultTest::damage`]. A number
+    /// that is lost while the command runs is only noticed if the command has printed the line `stored VALUE`.
     pub fn preload_command(mut self, line: impl Into<String>) -> Self {
         self.load.preload_command = Some(self.settings.record_command("preload", line.into()));
         self
@@ -81,7 +83,7 @@ impl FaultTest {
     /// Names a command, such as a compaction, a membership change or an upgrade. Scenarios and random plans run it on
     /// any member, and your own plan can say `run MEMBER NAME`. Call it again for further commands.
     ///
-    /// If the command fails during a fault, it is repeated after the healing. Any other failure makes the test
+    /// If the command fails during a fault, it is repeated once the fault has ended. Any other failure makes the test
     /// inconclusive.
     pub fn step(mut self, name: impl Into<String>, line: impl Into<String>) -> Self {
         let name = name.into();
@@ -90,7 +92,8 @@ impl FaultTest {
         self
     }
 
-    /// Sets how many plans run at once, from 1 to 256. Default: as many as have idle cores, or one in each pod.
+    /// Sets how many plans run at once, from 1 to 256. Default: as many as fit on each host's idle cores. On
+    /// Kubernetes, each pod runs one at a time.
     pub fn jobs(mut self, count: usize) -> Self {
         self.load.jobs = Some(count);
         self

@@ -65,7 +65,11 @@ impl FaultTest {
     fn command_error_for(&self, failure: &RunFailure, has_formed: bool) -> Option<Error> {
         let detail = &failure.message;
         let error = match failure.kind {
+            // A server that ends before the cluster has ever worked was probably started wrongly. Once it has worked,
+            // the start command is evidently right, and a crash is a bug.
             Anomaly::Crash if !has_formed => start_error(detail),
+            // A read has returned something that no write explains. The suspects are the preload command, which stores
+            // values of its own, and otherwise whichever program does the reading.
             Anomaly::Unexpected if self.load.preload_command.is_some() => {
                 let hint = format!(
                     "reads must only return written values, and the preload's must be below {}",

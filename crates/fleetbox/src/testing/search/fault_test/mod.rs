@@ -138,6 +138,7 @@ impl FaultTest {
     pub fn new(write: impl Into<String>, read: impl Into<String>) -> Self {
         let mut settings = SearchSettings::new("fault-test");
         Self {
+            // Starts the VM's container. A VM without one has no control script, and the command then does nothing.
             start: format!("[ ! -e {CONTROL_SCRIPT} ] || sudo -n sh {CONTROL_SCRIPT} start"),
             write: settings.record_command("write", write.into()),
             read: settings.record_command("read", read.into()),

@@ -89,9 +89,12 @@ pub(super) fn leaves_healthy_majority(phase: &FaultPlan, members: &[String]) -> 
             PlannedFault::Link { .. }
             | PlannedFault::SlowFlush { .. }
             | PlannedFault::Run { .. } => return false,
+            // A cut blocks the traffic from one member to another. Like a partition, it leaves both ends running, so
+            // either could still be part of a majority. The loop below chooses which one to drop.
             PlannedFault::Cut { .. } | PlannedFault::Partition { .. } => {
                 broken_links.extend(links_broken_by(&step.fault));
             }
+            // Any other fault, even a clock jump, counts as taking its members out.
             _ => healthy.retain(|member| !targets.contains(member)),
         }
     }

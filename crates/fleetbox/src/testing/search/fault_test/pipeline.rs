@@ -150,7 +150,7 @@ impl FaultTest {
         report.coverage.requires_majority_progress = profile.needs_majority_progress;
         report.warnings.append(&mut without_faults.warnings);
 
-        // Spread the jobs over the hosts' idle cores.
+        // A *job* is a slot that runs one plan after another on one host. Spread the jobs over the hosts' idle cores.
         let profile = &profile;
         let cpus_per_fork = sites[0].cpus_per_fork();
         let capacities = join_all(sites.iter().map(|site| site.capacity(cpus_per_fork))).await;
@@ -187,6 +187,7 @@ impl FaultTest {
             None => self.scenario_plans(&maker, profile, &mut report)?,
             Some(_) => Vec::new(),
         };
+        // The plans are generated lazily, since a test with a time limit may allow practically any number of them.
         let random_plans = (0..settings.plans_max).map(|index| {
             let seed = first_seed.wrapping_add(index as u64);
             Ok(NamedPlan::random(index + 1, seed, maker.random(seed, &profile.kinds)?))
@@ -244,7 +245,7 @@ impl FaultTest {
         // others until only the smallest possible majority is left, and expects a write. Some correct systems cannot do
         // that: five members that keep three copies of each value survive the loss of any one member, but not of any
         // two. So the failure only stands if a healthy cluster passes the proof, or if the user has promised that any
-        // one of three members may be missing.
+        // one of three members may be missing. With three members, the proof demands no more than that promise.
         let is_promised = self.availability == Availability::Majority && member_count.get() == 3;
         if is_promised || profile.works_with_bare_majority.get() == Some(&true) {
             return Ok(result);

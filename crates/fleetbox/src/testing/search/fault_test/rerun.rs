@@ -40,7 +40,8 @@ impl StoredMeasurements {
         let times = [system.start_time, system.formation_time, system.operation_timeout?];
         let is_plausible =
             times.iter().chain(&system.failover).all(|time| *time <= STORED_TIME_MAX);
-        // The user may have added or removed `--leader` since the finding.
+        // The user may have added or removed `--leader` since the finding. The stored profile would then ignore the new
+        // command, or call one that no longer exists.
         let finds_leader_the_same_way =
             test.leader.is_some() == (system.leader == Some(ClientCommand::Leader));
         // A role such as `@leader` can only be replaced with a member if the leader can be identified.

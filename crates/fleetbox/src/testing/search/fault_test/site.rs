@@ -157,6 +157,7 @@ impl<'a> TestSite<'a> {
         // Set while a server has exited in one discarded fork, and that has not happened a second time.
         let mut exit_warning: Option<SearchWarning> = None;
         for attempt in 1.. {
+            // `None` means fresh servers. Such an attempt is never discarded, so it ends the loop.
             let saved = self.saved_cluster().filter(|saved| !saved.is_abandoned.get());
             let saved_source =
                 saved.map(|saved| ForkSource::new(self.forks.start.forked(saved.snapshot.clone())));
@@ -175,7 +176,8 @@ impl<'a> TestSite<'a> {
             let mut result = try_run.await;
 
             // A failure counts even before the first fault, since no correct server answers a fork with a crash or a
-            // wrong read.
+            // wrong read. Any other early stop, even an error, may be the fork's fault. If it is not, it will recur
+            // with fresh servers, and be returned then.
             let has_finding = result.as_ref().is_ok_and(|result| result.failure.is_some());
             if let Some(saved) = saved
                 && !has_settled

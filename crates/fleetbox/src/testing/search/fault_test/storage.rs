@@ -114,7 +114,9 @@ impl FaultTest {
     ) -> Result<StorageProfile> {
         let mut storage = StorageProfile::default();
 
-        // Preparing the damage only starts the guest program that inspects the files. Nothing is damaged yet.
+        // Preparing the damage only starts the guest program that inspects the files. Nothing is damaged yet, so the
+        // kind is only a placeholder. All patterns share one list of kinds, so read errors are ruled out if any
+        // pattern's files cannot have them.
         let mut read_error_obstacle = None;
         for pattern in &self.damage {
             let mut prepared = leader.damage(pattern, DamageKind::FlipBit).prepare().await?;
@@ -129,6 +131,8 @@ impl FaultTest {
                 self.supported_damage_kinds(leader, read_error_obstacle, warnings)?;
         }
 
+        // Only a *durable* disk, which loses its unflushed writes in a power cut, reports its flushes. `durable_disks`
+        // fails if the VM has none.
         if self.includes(FaultScenario::CutAtFlush) && leader.durable_disks(None).await.is_ok() {
             self.settings.progress.say("watching the disk's flushes");
             storage.flush_sizes_kib = run.clients.with_load(watch_flushes(fork, leader)).await?;

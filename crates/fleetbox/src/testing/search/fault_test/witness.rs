@@ -189,6 +189,8 @@ impl Witness {
 
         let end = earliest_allowed_end(step, &self.evidence.borrow());
         let time_left = end.saturating_sub(self.history.elapsed());
+        // The other faults have ended during this step, so their planned distances are shorter than the step itself.
+        // The `min` is only a safeguard.
         sleep(time_left.min(step.length)).await;
     }
 

@@ -107,7 +107,8 @@ pub(in crate::testing::search) enum AwaitedState {
 pub(in crate::testing::search) enum ServerTrouble {
     /// The server died of a signal other than SIGHUP, SIGINT or SIGTERM.
     Crashed(String),
-    /// The server ended unexpectedly in any other way.
+    /// The server ended unexpectedly in any other way. Unlike a crash, this may be a correct server's reaction to being
+    /// restored from a snapshot, so it is not always a bug.
     Exited(String),
     /// The shell cannot find or execute the server, which is a mistake in the test.
     CannotRun(String),
@@ -122,8 +123,9 @@ pub(in crate::testing::search) enum ServerTrouble {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[cfg_attr(test, derive(serde::Deserialize))]
 pub(in crate::testing::search) struct GuestHealth {
+    /// Panics, oopses and `BUG`s, which fail the run.
     pub kernel_failures: Option<String>,
-    /// The kernel reports that are not failures.
+    /// Lesser kernel reports, such as a `WARNING`, which only cause a warning.
     pub kernel_reports: Option<String>,
     /// Processes that crashed or ran out of memory.
     pub crashes: Option<String>,

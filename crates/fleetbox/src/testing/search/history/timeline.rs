@@ -47,7 +47,8 @@ impl History {
         log.faults.push(FaultSpan { text: fault.to_string(), began, healed: None, purpose });
     }
 
-    /// Ends the oldest active span of this fault.
+    /// Ends the oldest active span of this fault. There can be several, because a plan may contain the same fault
+    /// twice.
     pub(in crate::testing::search) fn fault_healed(&self, fault: &PlannedFault) {
         let text = fault.to_string();
         let mut log = self.log();
@@ -82,7 +83,8 @@ impl History {
 }
 
 impl HistoryLog {
-    /// Returns the first leader span, and each span whose member differs from the previous span's member.
+    /// Returns the first leader span, and each span whose member differs from the previous span's member. A leader that
+    /// misses one poll, or is elected again, starts a new span, but that is no change of leader.
     pub(crate) fn new_leaders(&self) -> impl Iterator<Item = &LeaderSpan> {
         self.leaders.chunk_by(|one, next| one.member == next.member).map(|spans| &spans[0])
     }

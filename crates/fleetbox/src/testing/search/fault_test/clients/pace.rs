@@ -64,6 +64,7 @@ pub(in crate::testing::search::fault_test) struct SetGrowth {
 impl SetGrowth {
     /// Counts a write that may have added a value.
     pub(super) fn note_write(&mut self, is_preload: bool) {
+        // `added` sets the writers' pace, so counting a large preload would leave them slow for the whole run.
         if !is_preload {
             self.added += 1;
         }

@@ -27,7 +27,7 @@ pub(in crate::testing::search::fault_test) struct ClientProgress {
     pub unanswered_request: Option<UnansweredRequest>,
     /// The writers are preloading data, and ignore the test's interval.
     pub is_preloading: bool,
-    /// A step with `--then slow` has slowed the clients down for the rest of the run.
+    /// A fault with the option `--then slow` has ended, and has slowed the clients down for the rest of the run.
     pub is_slowed: bool,
     /// The longest time that a successful operation has taken.
     pub slowest_success: Duration,
@@ -43,7 +43,8 @@ pub(in crate::testing::search::fault_test) struct ClientProgress {
 
 #[derive(Clone, Default)]
 pub(in crate::testing::search::fault_test) struct MemberProgress {
-    /// When the latest acknowledged write on this member began.
+    /// When the latest acknowledged write on this member began. A write that began before a fault may have been stored
+    /// before it, so the time of its acknowledgement would not show that writes work during the fault.
     pub(super) last_write_began: Option<Instant>,
     /// Whether a read has ever succeeded on this member.
     pub has_read: bool,

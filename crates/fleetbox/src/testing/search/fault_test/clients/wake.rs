@@ -41,7 +41,8 @@ pub(crate) async fn await_first_read(
     let began = Instant::now();
     let deadline = began + STALE_CLOCK_TIME;
 
-    // The agent handles requests in order, so once it answers this one, it has started the read.
+    // The clock's value is not needed. The agent that runs the clients in the guest handles requests in order, so once
+    // it answers this one, it has started the read.
     if let Some(agent) = clients.servers.members[woken_member].agent() {
         drop(timeout_at(deadline, agent.call::<f64>(MemberRequest::ReadClock)).await);
     }

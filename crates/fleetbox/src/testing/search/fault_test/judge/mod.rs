@@ -219,6 +219,8 @@ impl<'a> RunJudge<'a> {
         }
     }
 
+    /// A failed kernel or a crashed process is a failure. A guest whose logs cannot be read might hide either, so it
+    /// prevents a pass. A lesser kernel report, such as a `WARNING`, is only passed on as a warning.
     fn add_health(&mut self, health: &GuestHealth) {
         if let Some(report) = &health.kernel_failures {
             self.add_failure(ProblemSource::Kernel, Anomaly::Kernel, report);
@@ -276,6 +278,8 @@ impl<'a> RunJudge<'a> {
         }
     }
 
+    /// Handles a fault that was meant to last for `wanted` writes. If the plan has limited that wait with `--at-most`,
+    /// it accepts fewer writes, so `is_required` is false and the report only mentions the shortfall.
     fn add_too_few_writes(&mut self, fault: &str, writes: usize, wanted: usize, is_required: bool) {
         if is_required {
             let message =

@@ -69,7 +69,9 @@ impl TestRun<'_> {
         let health = guest_health(self.fork, &allowed, &self.damaged_members()).await?;
 
         // A missing program only counts as a crash if the run has got past its recovery. In a run that was cut short, a
-        // killed server may not have been restarted yet. The agents then just send their pending events.
+        // killed server may not have been restarted yet. A server's *trouble*, such as a crash, also cuts a run short,
+        // and a failed kernel has already decided the verdict. In those cases, `Tick` just makes the agents in the
+        // guests send their pending events.
         let has_healed = ended_without_error && !unpoisoned(&self.state).is_cut_short;
         if has_healed && !servers.has_trouble() && health.kernel_failures.is_none() {
             servers.check_programs_running().await;

@@ -34,6 +34,7 @@ impl TestRun<'_> {
     pub(crate) async fn prepare(&self) -> Result<(), RunStop> {
         self.await_ready().await?;
         if self.needs_preload() {
+            // The preload needs a working cluster, and only the load's acknowledged writes show that it has formed.
             self.clients.with_load(self.await_formation()).await?;
             self.preload().await?;
         }
@@ -148,8 +149,9 @@ impl TestRun<'_> {
     /// Returns the history's index of the first of these reads, or a message if the deadline passes.
     pub(super) async fn read_round(&self, deadline: Instant) -> Result<usize, String> {
         let members = &self.clients.servers.members;
-        // A member whose files the test has corrupted may refuse to start. If that excuses an outage of the whole
-        // cluster (`may_stay_down`), no particular member has to answer.
+        // Many systems refuse reads on followers, so every member only has to answer if all did in the baseline, or if
+        // the user requires it. A member whose files the test has corrupted may refuse to start. If that excuses an
+        // outage of the whole cluster (`may_stay_down`), no particular member has to answer.
         let must_answer = |member: &usize| {
             self.profile.all_answer_reads && !members[*member].is_damaged() && !self.may_stay_down()
         };

@@ -205,6 +205,7 @@ impl<'a> TestRun<'a> {
         cas_result?;
         leader_result?;
 
+        // Wrong data has already failed the run, and a restart could cure the broken member and hide that.
         if is_data_correct {
             self.restart_and_read_again().await?;
         }

@@ -83,7 +83,8 @@ impl TestRun<'_> {
         }
         sleep(phase.gap).await;
 
-        // The leader is already known if the phase comes right after the formation. Otherwise it may have changed.
+        // A role, such as `@leader`, needs the current leader. It is already known if the phase comes right after the
+        // cluster has formed. Otherwise it may have changed, or an election may still be under way.
         let may_have_new_leader = follows_faults || !phase.gap.is_zero();
         if may_have_new_leader && phase.steps.iter().any(PlanStep::has_roles) {
             self.await_recovery().await?;
@@ -126,6 +127,8 @@ impl TestRun<'_> {
         if has_user_step {
             self.require_progress_after_step().await?;
         }
+        // A fault began too late to overlap another as planned, so the run cannot pass. Stopping only now lets the
+        // checks above report a real failure first.
         match missed_overlap {
             Some(message) => Err(RunStop::Event(RunEvent::Late(message))),
             None => Ok(()),
@@ -406,6 +409,8 @@ impl PlanServers for PhaseRun<'_> {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async {
             self.act(vm, ServerAction::Kill).await?;
+            // Aim a bit flip at a value that the clients have written. A random bit often belongs to a length or an
+            // index, whose damage a server notices even without a checksum.
             damage.prefer_test_values().await
         })
     }

@@ -29,7 +29,8 @@ impl TestRun<'_> {
     /// Preloads a cluster that has formed. Returns a `not tested` line for the report if values could have been lost
     /// unnoticed.
     pub(crate) async fn preload(&self) -> Result<Option<String>, RunStop> {
-        // The writers work at full speed, while the readers are stopped.
+        // The writers work at full speed. The readers are stopped, since each read would add the whole growing set to
+        // the history.
         let clients = &self.clients;
         clients.progress.send_modify(|progress| progress.is_preloading = true);
         let reader_hold = clients.hold(HeldClients::Readers, |_| true);
@@ -115,7 +116,7 @@ impl TestRun<'_> {
     ///
     /// If reads may be stale, they may not show the command's last values yet. Those values would appear later without
     /// a recorded write, and be reported as unexpected. So this makes new writes as markers, and reads until one of
-    /// them is visible.
+    /// them is visible. If none appears within the time allowed for a recovery, it returns the latest result anyway.
     async fn values_after_loading(&self) -> Option<BTreeSet<u32>> {
         let clients = &self.clients;
         let allows_stale = self.test.rules.allows_stale;

@@ -31,7 +31,8 @@ fn bare_majorities(
         return Vec::new();
     }
 
-    // A hub is a member whose links are to be covered.
+    // A hub is a member whose links are to be covered. Without a known leader, a write may travel between any two
+    // members, so each affected member is a hub.
     let hubs = match leader {
         Some(leader) => BTreeSet::from([leader]),
         None => affected.clone(),
@@ -48,7 +49,8 @@ fn bare_majorities(
             }
         }
 
-        // Each group contains the hub and as many of those peers as fit. The last one is filled up with other members.
+        // Each group contains the hub and as many of those peers as fit. The last one is filled up with other members,
+        // because a group below the majority could never write.
         for peers in untested_peers.chunks(majority_size - 1) {
             let mut group: BTreeSet<usize> = peers.iter().copied().collect();
             group.insert(hub);

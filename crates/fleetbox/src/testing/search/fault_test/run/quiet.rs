@@ -79,7 +79,8 @@ impl TestRun<'_> {
         let Some(fault) = active_fault else { return true };
 
         // During a fault, a member whose writes fail is probably cut off, and would only make the others wait for its
-        // timeout. A member whose clock the fault has moved always gets its turn.
+        // timeout. A member whose clock the fault has moved always gets its turn, because its write is the one that
+        // exposes a system which orders writes by their wall-clock time.
         let has_skewed_clock =
             fault.kind() == PlanKind::ClockJump && self.member_indexes(fault).contains(&member);
         has_skewed_clock || !member_progress.has_failed(ClientCommand::Write)

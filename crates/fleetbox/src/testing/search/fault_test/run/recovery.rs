@@ -96,6 +96,7 @@ impl TestRun<'_> {
     /// If every member accepted writes in the baseline, requires each one to acknowledge a write after `healed_at`. A
     /// member may vote and answer reads, and still refuse its own clients' writes. The load must have stopped.
     pub(super) async fn require_all_writers(&self, healed_at: Instant) -> Result<(), RunStop> {
+        // A damaged member may refuse to start, so after damage the baseline is no longer the standard.
         if !self.profile.all_accept_writes || !self.damaged_members().is_empty() {
             return Ok(());
         }
@@ -181,7 +182,8 @@ impl TestRun<'_> {
             } else {
                 set::classify_round(&history.log(), round.clone(), self.test.rules)
             };
-            // Only a round that began after the deadline shows that the members have had their full time.
+            // A set that is neither correct nor definitely wrong may still become correct, so it is read again. Only a
+            // round that began after the deadline shows that the members have had their full time.
             let is_decided = matches!(state, SetState::Correct | SetState::Wrong);
             if is_decided || round_began >= deadline {
                 self.log_event(RunEvent::FinalReads(round));

@@ -27,7 +27,8 @@ use crate::testing::trial::failure_of;
 /// Members only restart together if one fault has hit them together. A store that keeps its data in the memory of a
 /// majority can survive the plan, but would lose data if all affected members went down at once.
 fn restart_groups(mut groups: Vec<BTreeSet<usize>>) -> Vec<BTreeSet<usize>> {
-    // The largest groups come first, and each member stays in the first group that contains it.
+    // The largest groups come first, and each member stays in the first group that contains it. An earlier kill of one
+    // member therefore does not split up the members that later lost power together.
     groups.order_by_key(|group| Reverse(group.len()));
     let mut assigned = BTreeSet::new();
     for group in &mut groups {
@@ -72,6 +73,7 @@ impl TestRun<'_> {
             let is_last_group = index + 1 == groups.len();
             self.clients.with_load(Box::pin(self.await_restarted(group, is_last_group))).await?;
             let is_data_correct = self.run_final_reads().await?;
+            // The run has failed, and a further restart could cure the broken member and hide that.
             if !is_data_correct {
                 break;
             }

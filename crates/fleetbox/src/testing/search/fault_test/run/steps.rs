@@ -92,6 +92,8 @@ impl TestRun<'_> {
                 }
             }
 
+            // A step that still fails makes the run inconclusive. One that only succeeded now has missed the faults
+            // that it was meant to overlap, if its phase had any, so the report lists that gap.
             if let Err(error) = result {
                 self.log_event(RunEvent::StepFailed(format!(
                     "step {name} failed on {vm}: {error}"

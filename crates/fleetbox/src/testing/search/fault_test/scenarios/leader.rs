@@ -27,7 +27,8 @@ pub(super) fn power_off(maker: &PlanMaker) -> PlanDraft {
     PlanDraft::starting_with(maker.fault_length, format!("power-cut {}", maker.leader()))
 }
 
-/// Drops all traffic from the followers to the leader. The followers still hear the leader.
+/// Drops all traffic from the followers to the leader. The followers still hear the leader, so they may see no reason
+/// to replace it, although it can no longer get their acknowledgements.
 pub(super) fn deafen(maker: &PlanMaker) -> PlanDraft {
     let cut = |follower: &str| format!("cut {follower} {}", maker.leader());
     PlanDraft::default().add_each(AT_ONCE, maker.fault_length, maker.followers(), cut)
@@ -53,6 +54,9 @@ pub(super) fn clock_ahead(maker: &PlanMaker) -> PlanDraft {
 
 /// Moves the clocks of the `skewed` members by `offset`. They stay wrong from before the leader's isolation until after
 /// it has been healed.
+///
+/// In both clock scenarios, the old leader's clock is thus an hour behind the others' during the whole failover. That
+/// breaks a system which orders writes, or times a lease, by the wall clock.
 fn isolate_during_jump(maker: &PlanMaker, skewed: &[String], offset: &str) -> PlanDraft {
     let length = maker.fault_length;
     PlanDraft::default()
@@ -97,7 +101,8 @@ pub(super) fn pause_isolated(maker: &PlanMaker) -> Vec<PlanDraft> {
 }
 
 /// Isolates the leader, and cuts the power of all followers once they have failed over. The isolation ends when they
-/// begin to boot, so the old leader is back before them.
+/// begin to boot, so the old leader is back before them. That gives it the chance to lead again, although it has missed
+/// its successor's writes.
 pub(super) fn failover_restart(maker: &PlanMaker) -> PlanDraft {
     let blackout = format!("blackout {}", maker.followers().join(" "));
     long_isolation(maker).add(maker.fault_length, maker.fault_length / 2, blackout)

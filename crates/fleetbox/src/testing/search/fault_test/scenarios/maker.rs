@@ -185,6 +185,8 @@ impl PlanMaker {
         seed: u64,
         kinds: &[PlanKind],
     ) -> Result<FaultPlan> {
+        // The generator cannot make faults that need knowledge of the system, such as a file to damage or a flush to
+        // aim at. Damage and the user's steps are added separately below.
         let kinds = kinds.iter().copied().filter(|kind| !PlanKind::NOT_GENERATED.contains(kind));
         let generated = FaultPlan::builder(seed)
             .members(&self.members)

@@ -155,7 +155,7 @@ pub(super) fn repeated_kills(maker: &PlanMaker) -> PlanDraft {
 /// Kills the last member's server, and kills it again at several points of its recovery.
 pub(super) fn kill_in_recovery(maker: &PlanMaker) -> PlanDraft {
     // The plan names a member instead of a role, because a run waits for the cluster to recover before it resolves a
-    // role.
+    // role. The later kills would then come too late to interrupt the recovery.
     let kill = format!("kill {}", maker.members[maker.members.len() - 1]);
     let mut plan = PlanDraft::starting_with(maker.fault_length, kill.clone());
 
@@ -166,7 +166,8 @@ pub(super) fn kill_in_recovery(maker: &PlanMaker) -> PlanDraft {
     }
 
     // This handover must favour the killed member, without knowing who leads at that point. So half of the other
-    // members are isolated and fall behind, and then the other half is isolated instead.
+    // members are isolated and fall behind, and then the other half is isolated instead. Each half is a minority, so
+    // writes can continue, and `take(2)` leaves out the killed member, which is last.
     if needs_handover(maker) {
         let mut start = plan.next_start(restart_gap(maker));
         for half in maker.members.chunks(maker.minority_size()).take(2) {
@@ -226,6 +227,8 @@ pub(super) fn step_rolling(maker: &PlanMaker) -> Vec<PlanDraft> {
     let mut plans = Vec::new();
     for step in &maker.steps {
         let mut plan = PlanDraft::default();
+        // The plan names members, because a restart can move the leader. Roles could then hit one member twice and skip
+        // another.
         for vm in maker.members.iter().rev() {
             plan = plan.then(restart_gap(maker), BRIEF, format!("run {vm} {step}"));
             plan = plan.then(AT_ONCE, BRIEF, format!("kill {vm}"));

@@ -125,7 +125,8 @@ pub(super) fn damage_lagging(maker: &PlanMaker) -> Vec<PlanDraft> {
 /// after the clients have written for `maker.fault_length`.
 fn damage_plans(maker: &PlanMaker, members: &[String]) -> Vec<PlanDraft> {
     let mut plans = Vec::new();
-    // A damage's seed selects the file among those that match the pattern, and the position in that file.
+    // A damage's seed selects the file among those that match the pattern, and the position in that file. It is the
+    // outer loop, so every pattern and kind is tried once before any is repeated on another file.
     for seed in 0..FILES_PER_PATTERN_MAX {
         for target in &maker.storage.targets {
             for kind in &maker.storage.damage_kinds {
