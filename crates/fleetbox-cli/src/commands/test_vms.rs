@@ -39,6 +39,7 @@ pub(super) struct TestVms<'a> {
 impl TestVms<'_> {
     pub(super) fn add_to(self, mut test: Test, options: &ScopeOptions) -> Test {
         let VmSource { machine, compose, services, durable, cold, from } = self.source;
+        // `strict_if` sets strict mode, in which a doubtful pass counts as a failure.
         test = test.strict_if(options.is_strict).services(services);
         // A Compose file and a snapshot bring their own labels, so the default ones only apply without either.
         if let Some(labels) = &self.labels {
@@ -70,14 +71,19 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
         patterns => TestSources::Pytest(patterns.to_vec()),
     };
 
-    // The setup sees this process's environment, with pytest's changes and the `--setup-value` pairs on top.
+    // The setup sees this process's environment, with pytest's changes and the `--setup-value` pairs on top. A
+    // `SetupEnvironment` contains only those changes, and a value of `None` unsets a variable.
     let patched = std::env::var(PATCHED_VARIABLES).unwrap_or_default();
     let mut environment = SetupEnvironment(serde_json::from_str(&patched).unwrap_or_default());
     let values = args.setup_value.iter().map(|(name, value)| (name.clone(), Some(value.clone())));
     environment.0.extend(values.clone());
 
-    // A setup can also be a Python function. That runs inside pytest, which already has the changed variables, and the
-    // command here only waits for it. So `for_command`, which is what the command's process gets, leaves those out. The
+    // A setup can also be a Python function. Only then does the pytest plugin pass *parts*, which are digests of the
+    // function's code and values. The function runs inside pytest, which already has the changed variables. The command
+    // is just a bridge: it sends its own environment to pytest over a socket, and waits there for an exit code.
+    //
+    // The plugin makes its fleetbox calls with the bridge's environment, so a test's mocked `HOME` or `PATH` must not
+    // get into it. `for_command`, which is what the command's process gets, therefore leaves pytest's changes out. The
     // library always gets the full `environment`, because it must know the values that the setup sees.
     let is_function = !args.setup_parts.is_empty();
     let for_command =
@@ -89,21 +95,24 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
         options: ScopeOptions { environment: for_command, ..options.clone() },
     };
     let mut setup = Setup::new(&name, line, move |cluster| command.clone().run(cluster))
+        // The setup runs outside this process, so the library must be told its test files and its environment.
         .external(test_sources, environment)
+        // If the user states that all inputs are declared or copied, no other change makes the setup run again.
         .inputs_complete(args.setup_inputs_complete)
         .inputs(&args.setup_input)
         .exclude(&args.setup_exclude)
         .env(&args.setup_env)
         .rerun(args.rerun_setup)
         .timeout(args.setup_timeout);
-    // Each value gets a snapshot of its own. That includes the Ansible groups, which the setup sees in its inventory.
+    // Each value gets a snapshot of its own, and these are kept side by side. That includes the Ansible groups, which
+    // the setup sees in its inventory.
     for pair in &args.setup_value {
         setup = setup.value(pair);
     }
     for group in &options.groups {
         setup = setup.value(group);
     }
-    // For a Python function, these digests of its code and values make the setup run again when either changes.
+    // When a part changes, the setup runs again, and its new snapshot replaces the old one.
     for (name, digest) in args.setup_parts.iter().flatten() {
         setup = setup.part(name, digest);
     }
@@ -129,8 +138,9 @@ impl SetupCommand {
         }
         let code = scope.run_setup(&self.line).await?;
 
-        // A success is in doubt if, for example, the command never contacted the VMs. The errors say "it", because the
-        // library puts the setup's name before them.
+        // A success is in doubt if, for example, the command never contacted the VMs. `conclude` closes the scope, and
+        // turns a nonzero exit code into an error. The errors say "it", because the library puts the setup's name
+        // before them.
         let doubt = scope.doubt();
         scope.conclude("it", code).await?;
         match doubt {

@@ -38,6 +38,7 @@ words! {
 impl FromStr for Firmware {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self> {
+        // `words!` implements the trait `Worded`, whose `of_word` finds the variant with this name.
         Self::of_word(text).ok_or_else(|| {
             Error::refused(format!("unknown firmware {text:?}"), "use uefi, secure-boot or bios")
         })
@@ -68,9 +69,9 @@ pub(crate) struct Hardware {
 impl Hardware {
     /// Whether these settings need a backend with [`Capability::Hardware`](crate::Capability).
     pub(crate) fn is_special(&self) -> bool {
-        // Clear the settings that do not need it, and see whether any remain. Every backend supports UEFI, and gdb has
-        // its own capability. Only QEMU has this capability, so `qemu_args` may count, whereas `cloud_hypervisor_args`
-        // would rule out the very backend that they are for.
+        // Clear the settings that do not need `Capability::Hardware`, and see whether any remain. Every backend
+        // supports UEFI, and gdb needs `Capability::Debug` instead. Only QEMU has `Capability::Hardware`, so
+        // `qemu_args` may count, whereas `cloud_hypervisor_args` would rule out the very backend that they are for.
         let mut remaining = Self { gdb: false, cloud_hypervisor_args: Vec::new(), ..self.clone() };
         if remaining.firmware == Some(Firmware::Uefi) {
             remaining.firmware = None;

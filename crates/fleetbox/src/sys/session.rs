@@ -1,5 +1,5 @@
-//! Starts a child in a session of its own, as sshd does for every command. The fake backend, which imitates VMs for
-//! fleetbox's own tests, uses this for its guest commands.
+//! Starts a child in a Unix session of its own (`setsid`), as sshd does for every command. The fake backend, which
+//! imitates VMs for fleetbox's own tests, uses this for its guest commands.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;

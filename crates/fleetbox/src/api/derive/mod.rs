@@ -68,9 +68,10 @@ pub struct ImageRecipe {
     /// The environment variables for the steps that are added from now on.
     env: Vec<(String, String)>,
     /// `export` commands that run before each of those steps. They set the variables whose values only the guest can
-    /// expand, such as `PATH=$PATH:/opt/bin`.
+    /// expand, such as `PATH=$PATH:/opt/bin`. This stays empty until the parser of a recipe file meets an `env` line
+    /// that refers to a variable or has several assignments.
     exports: String,
-    /// If the recipe was read from a file, the line of each step, for error messages.
+    /// The path of the recipe file, if there is one, and the line number of each step, for error messages.
     recipe: Option<recipe::RecipeLines>,
     egress: Option<Egress>,
     name: Option<String>,
@@ -166,8 +167,9 @@ impl ImageRecipe {
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let name = name.into();
         let value = value.into();
-        // The `exports` run after `env` has been applied. Once there are any, a new value must come after them to take
-        // precedence. An invalid name must not reach the shell, so it goes into `env`, where `validate` rejects it.
+        // A step first gets the literal values in `self.env`, and its shell then runs `self.exports`. Once there are
+        // exports, a new value must come after them to take precedence. An invalid name must not reach the shell, so it
+        // goes into `self.env`, where `validate` rejects it.
         if !self.exports.is_empty() && is_variable(name.as_bytes()) {
             self.exports.extend(["export ", &name, "=", &crate::ssh::shell_word(&value), "; "]);
             return self;
@@ -177,7 +179,8 @@ impl ImageRecipe {
         self
     }
 
-    /// Names the image, so that VMs and other recipes can refer to it. An unnamed image only has an ID.
+    /// Names the image, so that VMs and other recipes can refer to it. An unnamed image only has an ID: `derived:`,
+    /// followed by the first digits of its top layer's cache key.
     ///
     /// If another derived image already has the name, the name moves to this one. Names consist of lowercase letters,
     /// digits, dots, hyphens and underscores, and must not clash with any other kind of image.

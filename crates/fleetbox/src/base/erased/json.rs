@@ -1,7 +1,11 @@
 //! Converts between JSON text and Rust types by way of [`Value`], to reduce compile time.
 //!
 //! serde generates a type's code again for every serializer or deserializer that it is used with. Going through `Value`
-//! means that each type needs only one of each. As a side effect, fields are written in alphabetical order.
+//! means that each type meets only one serializer and one deserializer. As a side effect, fields are written in
+//! alphabetical order.
+//!
+//! Like the rest of `erased`, this is type erasure: the code that parses and prints the text never sees the Rust type,
+//! so all types share one copy of it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

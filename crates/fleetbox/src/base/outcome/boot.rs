@@ -71,6 +71,7 @@ impl BootReport {
         cause: Option<BootCause>,
         console_line: Option<&str>,
     ) -> Self {
+        // The guest is untrusted, so `harmless` escapes the control characters that a terminal would act on.
         let evidence = console_line.map(|line| harmless(line.as_bytes()));
         Self { stages, units: Vec::new(), cause, evidence, restored: false }
     }
@@ -104,6 +105,8 @@ impl fmt::Display for BootReport {
     }
 }
 
+// In `words!`, each variant is followed by its stable name, and then by the text that `Display` prints. The macro also
+// generates the body of `as_str`.
 words! {
     /// The likely cause of a failed boot, as far as the host can tell. `Display` prints it as a short sentence.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -147,6 +150,9 @@ words! {
 }
 
 /// The hint for a fork that cannot apply its own addresses, name or host key, whether on a restore or on a later boot.
+///
+/// "Such changes" are those that break what the hint lists: making the directories read-only, filling the disk, or
+/// changing the guest's address.
 pub(crate) const IDENTITY_HINT: &str = "a fork needs a writable /etc and /var/lib/fleetbox, some free space, \
     and its saved address on its NIC; make such changes in the fork, after the snapshot";
 
@@ -172,6 +178,7 @@ impl BootCause {
             Self::Init => format!("the init's message says what is missing; look for the kernel's error just before \
                 it in {console}"),
             Self::Identity => IDENTITY_HINT.to_owned(),
+            // vz is the backend for Apple's Virtualization.framework.
             Self::Silent => "the kernel writes to this console only with console=ttyS0 (ttyAMA0 on aarch64, hvc0 with vz) on its command line; to see where an early boot stops, add earlyprintk=serial (earlycon on aarch64)".to_owned(),
         }
     }

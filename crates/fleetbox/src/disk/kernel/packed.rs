@@ -6,7 +6,7 @@
 //! - gzip around the whole file.
 //! - *EFI zboot*: a small EFI program with the compressed kernel as its payload. See the kernel's
 //!   `drivers/firmware/efi/libstub/zboot-header.S`.
-//! - An EFI stub with a kernel, which may be in one of these forms, in its `.linux` section.
+//! - An EFI stub with a kernel in its `.linux` section. That kernel may itself be wrapped in gzip or EFI zboot.
 //!
 //! The output's size is limited. Whether it is a valid kernel is for the caller to check.
 
@@ -45,7 +45,9 @@ pub(super) fn unpack_kernel(mut file: Vec<u8>) -> Result<Vec<u8>, String> {
         file.as_slice()
     } else if file.starts_with(DOS_MAGIC) && file.get(ZBOOT_IMAGE_TYPE) == Some(b"zimg") {
         let payload = parse_zboot(&file).ok_or("is truncated")?;
-        // `zstd22` is the kernel build's name for zstd at level 22.
+        // Only gzip and zstd are supported for zboot. `decompress_stream` also decodes xz, but for its other callers,
+        // which read modules and the payload of an x86 kernel. `zstd22` is the kernel build's name for zstd at level
+        // 22.
         if !matches!(payload.compression, b"gzip" | b"zstd" | b"zstd22") {
             let name = payload.compression.escape_ascii();
             return Err(format!("is compressed with \"{name}\", not gzip or zstd"));
@@ -83,7 +85,8 @@ pub(super) fn decompress_stream(bytes: &[u8]) -> Option<Vec<u8>> {
     if bytes.starts_with(GZIP_MAGIC) {
         read_bounded(flate2::bufread::GzDecoder::new(bytes))
     } else if bytes.starts_with(XZ_MAGIC) {
-        // A debug build uses the host's faster `xz` if there is one. Otherwise `through_program` hands the input back.
+        // A debug build uses the host's faster `xz` if there is one. Otherwise `through_program` returns the unread
+        // input as its `Err`, for the built-in decoder.
         match through_program("xz -d --single-stream --memlimit=256MiB", bytes) {
             Ok(output) => read_bounded(output),
             Err(input) => {

@@ -3,6 +3,10 @@
 //! An *engine* manages the VMs of one host. A pool either chooses one engine (`place`, [`HostPool::locate`]), or
 //! collects a result from each ([`HostPool::gather`], `images`). No service coordinates callers: each decides by
 //! itself, from what the hosts tell it.
+//!
+//! `survey` asks all hosts at once. Its scope only matters for Kubernetes pods: `Existing` asks every pod that may
+//! contain VMs, whereas `Usable` asks the pods that take new VMs, and creates one if there is none. Its last argument
+//! says which answers are useful enough to shorten the wait for the other hosts.
 
 mod images;
 mod place;
@@ -82,7 +86,7 @@ impl HostPool {
         Ok(Self { members: members.collect(), progress: ProgressSink::default() })
     }
 
-    /// The same pool, whose own notes and whose engines report to `progress`.
+    /// Returns the same pool with another progress sink. Both the pool's notices and its engines' events go there.
     pub(crate) fn with_progress(self, progress: ProgressSink) -> Self {
         Self { progress, ..self }
     }
@@ -98,12 +102,12 @@ impl HostPool {
     /// The engine, for an action that only works locally.
     pub(crate) fn require_local(&self, action: &str) -> Result<Engine> {
         self.single()
+            // A link is the connection to a remote host, so a local engine has none.
             .filter(|engine| engine.link().is_none())
             .ok_or_else(|| only_local(action, &self.members[0]))
     }
 
-    /// Succeeds if any host answers. Here and below, the last argument of `survey` says which answers are useful enough
-    /// to shorten the wait for the other hosts.
+    /// Succeeds if any host answers.
     pub(crate) async fn connect(&self) -> Result<()> {
         let survey = self
             .survey(SurveyScope::Usable, |host| async move { host.engine.greet().await }, |()| true)
@@ -177,6 +181,7 @@ impl HostPool {
         let HostSurvey { answers, failures } =
             self.survey(SurveyScope::Usable, ask, |_| true).await;
         let has_several = answers.len() + failures.len() > 1;
+        // `Verdict::Missing` only applies if `outcome` is an error. A host that has answered gets `Verdict::Good`.
         let heading = |outcome| Check::of("host", Verdict::Missing, outcome);
         let mut checks: Vec<_> = failures.into_iter().map(Err).map(heading).collect();
         for answer in answers {

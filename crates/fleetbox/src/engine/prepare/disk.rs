@@ -1,4 +1,5 @@
-//! Creates a VM's disk as an empty qcow2 overlay, without running `qemu-img`.
+//! Creates a VM's disk as an empty qcow2 overlay. It writes the format itself rather than running `qemu-img`, because a
+//! host that uses another VMM, such as cloud-hypervisor, need not have QEMU's tools.
 //!
 //! An *overlay* stores only what the guest writes, and reads everything else from its *backing file*. The image is
 //! therefore never copied or changed. A qcow2 file consists of *clusters*, and an empty one needs only these:
@@ -50,6 +51,7 @@ pub(crate) fn create_for(record: &VmRecord, path: &Path) -> Result<()> {
         return Ok(());
     }
     let size_bytes = u64::from(record.spec.disk_gib) << 30;
+    // The layers are listed from the top down.
     match record.layers.first() {
         Some(layer) => create_overlay_on_layer(path, layer, size_bytes),
         None => create_overlay(path, &record.image_path, size_bytes),
@@ -89,12 +91,14 @@ pub(crate) fn create_overlay_on_layer(path: &Path, layer: &str, size_bytes: u64)
     write_atomic(path, &render(layer.as_bytes(), "qcow2", size_bytes))
 }
 
-/// Writes an empty overlay whose header names no backing file. If it has one, the VMM is told about it separately.
+/// Writes an empty qcow2 file whose header names no backing file. It is either a blank disk, or an overlay whose
+/// backing file is passed to the VMM separately.
 pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
     write_atomic(path, &render(b"", "raw", size_bytes))
 }
 
-/// Updates the image path in an overlay's header after the state directory has moved. Only cloud-hypervisor reads it.
+/// Updates the image path in an overlay's header after the state directory has moved. Only cloud-hypervisor takes the
+/// image's path from that header.
 pub(crate) fn point_at_image(overlay: &Path, image: &Path) -> Result<()> {
     set_backing_name(overlay, image.as_os_str().as_bytes())
         .map_err(|e| Error::io("update the image path in", overlay, e))

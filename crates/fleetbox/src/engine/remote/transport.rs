@@ -4,6 +4,9 @@
 //! kept, because that is where it explains a failed login or a lost connection. [`run`] handles one-off commands in the
 //! same way.
 //!
+//! A *session* is here one caller's conversation with a remote engine. It outlives a lost transport: the engine waits
+//! for a while, and the caller resumes the session over a new one.
+//!
 //! This file also provides the *link thread*, on which all connections to remote hosts run.
 
 use std::process::Stdio;
@@ -41,9 +44,11 @@ pub(super) struct TransportChild {
 }
 
 impl TransportChild {
+    /// Spawns the command. `terminal::attend` has given it a process group of its own, unless it has to prompt the
+    /// user.
     pub(super) fn start(mut command: Command) -> Result<(Self, TransportPipes)> {
-        // The child may be the engine itself. Its VMs are local to it, so it must not inherit the remote host's
-        // address.
+        // With an `exec:` address, which names a shell command to run, the engine may inherit this environment. Its VMs
+        // are local to it, so it must not inherit the remote host's address.
         command.env_remove(env::HOST);
         let spawned =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
@@ -73,9 +78,13 @@ impl TransportChild {
         self.is_established = true;
     }
 
+    /// Kills the child. Until an engine has answered, there is no session to preserve, so this also kills the rest of
+    /// the child's process group, such as a shell's commands.
     fn kill(&mut self) {
-        // With an `exec:` address, which names a shell command to run, the engine itself may be in this process group.
-        // Once it is established, it has to survive, so that the caller can resume its session over a new transport.
+        // Afterwards the engine should survive, so that the caller can resume its session. Behind ssh or kubectl it is
+        // out of reach anyway. But with an `exec:` address the child is a shell, and the engine may be in its process
+        // group, so the group is spared. If the shell has replaced itself with the engine, the engine is the child: it
+        // is killed too, and the session cannot be resumed.
         if !self.is_established
             && let Some(pid) = self.pid()
         {
@@ -85,8 +94,8 @@ impl TransportChild {
         drop(self.child.start_kill());
     }
 
-    /// Kills the child, and adds the end of its standard error to `error`. Drop the pipes first, so that it can exit by
-    /// itself.
+    /// Ends a failed transport: waits briefly for the child's standard error, kills the child, and adds the end of that
+    /// output to `error`. Drop the pipes first, so that the child can exit by itself.
     pub(super) async fn explain(mut self, error: Error) -> Error {
         drop(tokio::time::timeout(STDERR_WAIT, &mut self.stderr_reader).await);
         self.stderr_reader.abort();
@@ -119,6 +128,10 @@ async fn keep_tail(mut pipe: ChildStderr, tail: Arc<Mutex<Vec<u8>>>) {
 
 /// Runs a one-off command with this input, and returns its output. If it fails, its standard error is the error's
 /// message.
+///
+/// `terminal::attend` starts the command in the background. If it prompts, for example for a passphrase, it is started
+/// again in the foreground, one command at a time. `activity` remembers that this host prompts, and keeps a host pool
+/// from taking the wait for the user as a silent host.
 pub(super) async fn run(
     command: &Command,
     activity: &LinkActivity,

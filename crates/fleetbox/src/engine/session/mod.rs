@@ -51,9 +51,12 @@ pub(super) fn session(paths: &Paths, record: &VmRecord, client: &Client) -> Resu
 
 /// Like [`session`], with two options.
 ///
-/// `accel` is the VM's accelerator, which only the start that booted it knows. `watch` is for a caller that does not
-/// keep the VM running: it cuts the session's connections when the VM or its holder ends. Each dial starts the watch
-/// first if necessary, so an unused session costs nothing and no connection goes unwatched.
+/// `accel` is the VM's accelerator, such as KVM or TCG (emulation). The VM's record does not store it, so only the call
+/// that has just booted the VM can pass it.
+///
+/// `watch` is for an *unheld* VM, one that this caller uses but does not keep running. It cuts the session's
+/// connections when the VM or its holder ends. Each dial starts the watch first if necessary, so an unused session
+/// costs nothing and no connection goes unwatched.
 pub(super) fn session_with(
     paths: &Paths,
     record: &VmRecord,
@@ -69,7 +72,8 @@ pub(super) fn session_with(
         guest_address: record.address,
         dial: agent_dial(client.clone(), vm.clone(), watch.clone()),
     };
-    // Only QEMU can emulate a processor. SSH prefers a different cipher unless the guest is known to run natively.
+    // Only QEMU can emulate a processor. SSH prefers AES-GCM for a guest that is known to run natively, where it can
+    // use the processor's AES instructions. Otherwise it prefers ChaCha20-Poly1305, which is faster under emulation.
     let is_native =
         record.backend != Backend::Qemu || accel.is_some_and(|accel| accel != Accel::Tcg);
 

@@ -1,7 +1,7 @@
 //! Finds a kernel panic at the end of a VM's console log.
 //!
 //! A panicked kernel closes no connections, so a running command would hang for minutes. `ssh/panic.rs` therefore polls
-//! the console through this type, and ends the commands of a dead guest with the panic's trace.
+//! the console through `ConsolePanics`, and ends the commands of a dead guest with the panic's trace.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +40,7 @@ impl ConsolePanics {
 }
 
 impl PanicSource for ConsolePanics {
+    /// Returns the panic that the console shows since the guest last proved to be alive, if there is one.
     fn panic(&self) -> Option<KernelPanic> {
         let size = self.size();
         if size == self.size_without_panic.load(Ordering::Relaxed) {
@@ -48,7 +49,8 @@ impl PanicSource for ConsolePanics {
 
         let tail_start = size.saturating_sub(TAIL_BYTES);
         let mut offset = self.size_when_alive.load(Ordering::Relaxed).max(tail_start);
-        // If the console cannot be read, the connection's own timeout still ends the command.
+        // `logs::from` reads the log from `offset` on. If the console cannot be read, the connection's own timeout
+        // still ends the command.
         let bytes = logs::from(&self.console, &mut offset, TAIL_BYTES).ok()?;
         let found = find_panic(&String::from_utf8_lossy(&bytes));
         if found.is_none() {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::sys::opened::OpenedFiles;
 
-/// Has no values, because a watch can never be started.
+/// A watch on the opening of files. It has no values, because a watch can never be started.
 pub(crate) enum OpenWatch {}
 
 impl OpenWatch {

@@ -190,6 +190,7 @@ fn fetch_blocking(
         url: &remote.url,
         checksum: remote.checksum.as_ref(),
         allowed_urls,
+        // The *part* is the file that receives the download, until it is stored or discarded.
         part: remote.slot.part_path(),
         part_record: remote.slot.part_record_path(),
         bytes_max: space::DATA_BYTES_MAX,
@@ -203,8 +204,8 @@ fn fetch_blocking(
     let target = remote.newer.as_ref().unwrap_or(&remote.slot);
     let stored = store(target, &transfer.part, record, progress, cancel);
 
-    // After a failure such as a full disk, the next attempt can reuse the download. If the file is not a valid image,
-    // that attempt would only fail again.
+    // The download is only kept if another attempt could use it, as after a full disk. After a success it is no longer
+    // needed, and if it is not a valid image, another attempt would only fail again.
     let is_reusable = stored.as_ref().is_err_and(|e| e.kind() != ErrorKind::ImageUnreadable);
     if !is_reusable {
         transfer.discard()?;
@@ -271,7 +272,8 @@ pub(super) fn store(
     let length_bytes = file.metadata().map_err(read_error)?.len();
     if content == Content::Raw {
         check_length(length_bytes, source)?;
-        // A downloaded raw disk only needs to be renamed. A user's file must stay where it is, so it is copied below.
+        // A downloaded raw disk only needs to be renamed. `owns_part` tells such a download from a user's file, which
+        // must stay where it is, and is therefore copied below.
         if slot.owns_part(source) {
             return slot.commit(&file, source, record);
         }
@@ -322,7 +324,7 @@ pub(super) fn store_chain(
     check_length(flattened.metadata().map_err(read_error)?.len(), source)?;
 
     // The record's digest only covers the top file, and would miss a change to a backing file. Adding the version gives
-    // each import a new digest.
+    // each import a new digest. `record.snapshot` is that version, and is unrelated to VM snapshots.
     let digest = hex(&Sha256::digest(format!("{} {}", record.digest, record.snapshot)));
     slot.commit(disk.as_file(), disk.path(), ImageRecord { digest, ..record })
 }

@@ -1,8 +1,8 @@
 //! Names, resolves and lists derived images.
 //!
 //! A derived image is built from a recipe, whose steps each leave a disk *layer* under a hash called its *key*. The
-//! image is its topmost layer. Users refer to it by a name, or by `derived:` and the first digits of the layer's key. A
-//! name is a small record that points to a key, so one layer can have several names, or none.
+//! image is its topmost layer. Users refer to it by a name, or by `derived:` (`PREFIX`) and the first digits of the
+//! layer's key. A name is a small record that points to a key, so one layer can have several names, or none.
 
 use std::path::{Path, PathBuf};
 
@@ -25,6 +25,8 @@ use crate::store::whole::{make_private_dir, write_json};
 const KEY_DIGITS_MIN: usize = 8;
 
 /// The record that gives a layer a name.
+///
+/// The name and the key become parts of paths, so `file_name::read` rejects a value that is not a plain file name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LayerName {
     format: u32,
@@ -151,8 +153,9 @@ pub(crate) fn set_name(paths: &Paths, name: &str, layer: &Layer) -> Result<()> {
     };
     make_private_dir(&paths.derived())?;
     let path = name_path(paths, name, layer.arch);
-    // Fail rather than overwrite a record that cannot be read.
+    // Fail rather than overwrite a record that cannot be read, because a newer release may have written it.
     read_name(&path)?;
+    // Like all writes in `store::whole`, this is atomic: the record appears complete or not at all.
     write_json(&path, &record)
 }
 
@@ -190,6 +193,7 @@ pub(in crate::engine::images) fn unusable_names(paths: &Paths) -> Vec<UnusableIm
 pub(super) fn name_records(paths: &Paths) -> Vec<LayerName> {
     let mut records: Vec<LayerName> =
         name_files(paths).iter().filter_map(|path| read_name(path).ok()?).collect();
+    // `order_by` is `sort_by` in a form that compiles faster.
     records.order_by(|a, b| a.name.cmp(&b.name));
     records
 }
@@ -240,6 +244,7 @@ fn listed_images(paths: &Paths) -> Vec<(String, Layer)> {
 pub(in crate::engine::images) fn users_of_image(paths: &Paths, path: &Path) -> Vec<String> {
     let mut users = Vec::new();
     for (reference, layer) in listed_images(paths) {
+        // This compares the files rather than the text of their paths, which may differ because of a symlink.
         if optional::is_same(&layer.image_path, path) {
             users.push(format!("the image {reference}"));
         }

@@ -1,6 +1,6 @@
 //! Connects one command of the fake guest, an SSH server that stands in for a VM in fleetbox's own tests, to its SSH
-//! channel, as sshd would: it relays the standard streams and signals, and reports the exit status. `guest` has already
-//! spawned the command on the host.
+//! channel, as sshd would: it relays the standard streams and signals, and reports the exit status. The sibling module
+//! `guest` has already spawned the command as a host process.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::ExitStatusExt;
@@ -52,7 +52,8 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// Relays a command's streams and signals until it ends or the client closes the channel.
+/// Relays a command's streams and signals until it ends or the client closes the channel. `paused` is a watch channel
+/// that says whether the fake VM is paused.
 ///
 /// The command's exit and the end of its output can come in either order. If the command leaves a background process
 /// that holds its output open, sshd still reports the exit, and so must this function.
@@ -138,7 +139,7 @@ pub(super) async fn run(
         () = wait_for_close(&mut read) => return input_task.abort(),
     };
     input_task.abort();
-    // Like sshd, leave any background processes of the command running.
+    // Like sshd, leave any background processes of the command running: without its ID, dropping `group` kills nothing.
     group.pid = None;
     if let Ok(status) = status {
         // Errors mean that the client is gone.

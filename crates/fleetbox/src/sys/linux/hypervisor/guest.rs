@@ -42,6 +42,7 @@ pub(super) fn run() -> io::Result<()> {
 /// pending, which says nothing about whether KVM works.
 pub(super) fn retry_if_interrupted(mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     const ATTEMPTS: usize = 100;
+    // The last attempt comes after the loop, because its result is returned even if it is interrupted.
     for _ in 1..ATTEMPTS {
         match attempt() {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => std::thread::yield_now(),

@@ -3,6 +3,9 @@
 //!
 //! A system may refuse a step during a fault, so a failed step is repeated after the healing. The cluster must also
 //! still accept writes and reads after each step.
+//!
+//! A *run* (`TestRun`, `RunStop`) is one execution of a plan. `PlanKind::Run` uses the word differently: it is the kind
+//! of plan entry that says "run this step".
 
 use std::time::Duration;
 
@@ -33,6 +36,8 @@ impl TestRun<'_> {
 
         // `Clients::new` has defined each step's command under this name.
         let command = format!("step_{number}");
+        // `recovery_limit` is how long the cluster may take to recover from a fault. A step that has not ended after
+        // twice that time counts as failed.
         let result =
             self.clients.run_command(member, &command, self.recovery_limit * 2).await.map(drop);
 
@@ -46,8 +51,8 @@ impl TestRun<'_> {
 
     /// Stops the run unless the cluster accepts a few writes and answers reads after a step.
     ///
-    /// The plan often restarts the server next. That would cure a server that the step has wedged, and without new
-    /// writes the restart would have nothing to lose.
+    /// The plan often restarts the server next. That would cure a server that the step has wedged, and so hide the bug.
+    /// The restart can also only expose the loss of writes made after the step if there are such writes.
     pub(super) async fn require_progress_after_step(&self) -> Result<(), RunStop> {
         // No progress is required if the test has corrupted enough files to excuse an outage.
         if self.may_stay_down() {
@@ -59,8 +64,9 @@ impl TestRun<'_> {
             }
         }
 
-        // On a busy host, the clients' own traffic can make the reads of a large set time out, so the clients stop for
-        // these reads.
+        // The set workload reads back every value written so far. On a busy host, the clients' own traffic can make
+        // such a large read time out, so the clients stop for these reads. `HeldClients::All` means both writers and
+        // readers, and the closure selects every member.
         let _hold = self.clients.hold(HeldClients::All, |_| true);
         match self.read_round(Instant::now() + self.recovery_limit).await {
             Ok(_) => Ok(()),
@@ -78,6 +84,7 @@ impl TestRun<'_> {
         failed_steps: Vec<FailedStep>,
         phase_had_faults: bool,
     ) -> Result<(), RunStop> {
+        // `faults` lists every entry of the plan that has begun. That includes the steps, whose kind is `Run`.
         let run_had_faults =
             unpoisoned(&self.state).faults.iter().any(|fault| fault.kind() != PlanKind::Run);
         for FailedStep { vm, name, error: first_error } in failed_steps {
@@ -92,8 +99,9 @@ impl TestRun<'_> {
                 }
             }
 
-            // A step that still fails makes the run inconclusive. One that only succeeded now has missed the faults
-            // that it was meant to overlap, if its phase had any, so the report lists that gap.
+            // This only logs events, from which the verdict is derived after the run. `StepFailed` makes the run
+            // inconclusive. A step that only succeeded now has missed the faults that it was meant to overlap, if its
+            // phase had any, so `NotTested` makes the report list that gap.
             if let Err(error) = result {
                 self.log_event(RunEvent::StepFailed(format!(
                     "step {name} failed on {vm}: {error}"
