@@ -4,6 +4,9 @@
 //! An attribute only sees its own item, and `setup = prepare` is just a name. So this searches the package's files for
 //! functions of that name, and follows what they refer to. A macro cannot resolve names, so references are matched by
 //! text, generously: a missed change would reuse a stale snapshot, whereas a false one only runs the setup once more.
+//!
+//! A hash of the test executable would be simpler, but would change with each edit of any test. A separate attribute on
+//! the setup function could not see the constants and functions that it uses.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -28,7 +28,8 @@ pub(super) async fn run(args: Names) -> Outcome {
         report::note("no VMs; `fleetbox up NAME` creates one");
     }
 
-    // The configuration runs this executable as its proxy (`ssh_proxy`).
+    // Every cluster uses the same subnet, so the host has no route to a VM's address. The configuration therefore runs
+    // this executable as its proxy (`ssh_proxy`).
     let executable = std::env::current_exe().unwrap_or_else(|_| "fleetbox".into());
     let mut config = String::new();
     for vm in &vms {

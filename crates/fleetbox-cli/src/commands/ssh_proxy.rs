@@ -3,6 +3,9 @@
 //! The output of `fleetbox ssh-config` names it as the `ProxyCommand`. If the client supports `ProxyUseFdpass` (see
 //! `ssh_config(5)`), it gets the connected socket itself, and this process exits. Otherwise, this process stays to copy
 //! the data in both directions.
+//!
+//! The client cannot simply connect to the VM's address. Every cluster uses the same subnet, so the host has no route
+//! to it.
 
 use std::io;
 

@@ -4,6 +4,9 @@
 //! that variable, such a test prepares its VMs and skips its body. Other tests would ignore the variable and really
 //! run, so they must not be started.
 //!
+//! The tests have to run because their options can be arbitrary Rust expressions, so reading their source would not
+//! show which VMs they need.
+//!
 //! A *golden snapshot* is taken after the first boot of a VM configuration, so that later starts can restore it instead
 //! of booting. A *setup* is a test's preparation of its VMs, which is also cached as a snapshot.
 

@@ -10,7 +10,8 @@
 //! 4. `launch.rs` starts the user's program, with the variables that `variables.rs` has chosen.
 //!
 //! Sharing thus needs nothing but one long-running guest command, and works with every VMM, in forks and on remote
-//! hosts.
+//! hosts. By contrast, virtiofs needs shared memory, which rules out forks, Debian's cloud kernel lacks 9p, and NFS
+//! needs a port that a test's firewall may block.
 
 pub(crate) mod launch;
 pub(crate) mod places;

@@ -1,6 +1,9 @@
 //! Answers a guest kernel's FUSE requests from a [`Tree`].
 //!
 //! The `fuser` crate parses the requests. Only the operations below are implemented, and none of them writes.
+//!
+//! An existing FUSE passthrough library would serve one directory tree, but a guest needs several, with hidden paths
+//! inside them.
 
 use std::ffi::OsStr;
 use std::io;

@@ -44,6 +44,8 @@ pub trait Block: IntoFuture + Sized {
     }
 }
 
+// This one trait is the whole synchronous API. A set of blocking types would be a second implementation, or a generated
+// one that drifts from the async API.
 impl<F: IntoFuture> Block for F {}
 
 #[cfg(test)]

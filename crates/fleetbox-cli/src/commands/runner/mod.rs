@@ -210,8 +210,7 @@ impl Job<'_> {
         }
     }
 
-    /// Brings back the new snapshots of the testing library insta, which are files of expected values, and then the
-    /// other output files.
+    /// Brings back insta's new snapshots, which are files of expected values, and then the other output files.
     async fn collect_results(&self, files: &mut GuestFiles) -> Result<()> {
         let package = cargo_package();
         match &mut files.source {

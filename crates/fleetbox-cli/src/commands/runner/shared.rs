@@ -2,6 +2,9 @@
 //!
 //! [`plan`] decides what to share before the VM starts, and [`mount`] mounts it. `crate::share` does the actual
 //! sharing.
+//!
+//! The whole workspace is shared because no rule predicts which files a test needs. A missing file could go unnoticed,
+//! since a test that finds no test cases passes.
 
 use std::env;
 use std::path::{Path, PathBuf};

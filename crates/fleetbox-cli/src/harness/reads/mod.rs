@@ -10,6 +10,9 @@
 //! 3. After the command, [`CommandReads::finish`] checks that a tracker has started in each of those programs.
 //!
 //! A Python program reports the commands that it starts, and they go through the same analysis.
+//!
+//! Tracing system calls with ptrace or seccomp would see every program, but both disable `sudo` in a setup, and neither
+//! exists in that form on macOS. inotify cannot tell the setup from an editor.
 
 mod mentions;
 mod visibility;
