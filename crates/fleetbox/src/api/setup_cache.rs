@@ -13,6 +13,9 @@
 //! variables that went into it (see `inputs`). When any of those changes, a new snapshot replaces the old one.
 //! Different families are kept side by side.
 //!
+//! The name cannot simply be a hash of the inputs, because users do not declare every file that a setup reads. The full
+//! list is only known once the setup has run, so it is stored in the manifest and compared at each lookup.
+//!
 //! A caller first tries [`SetupKey::look_up`]. If that finds no current snapshot, it takes the family's lock with
 //! [`SetupKey::turn`], looks again, runs the setup under [`SetupKey::record`], and calls [`SetupKey::store`].
 

@@ -3,6 +3,9 @@
 //!
 //! `ureq_proto` implements the protocol without doing any I/O: its `Call` turns a request into bytes, and bytes into a
 //! response. This file moves those bytes. The server may be a guest, so every buffer has a size limit.
+//!
+//! A full client such as hyper would lengthen every user's build, whereas `ureq_proto` is already built as part of
+//! ureq, which downloads the images.
 
 use std::io;
 

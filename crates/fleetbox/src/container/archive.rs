@@ -5,6 +5,9 @@
 //! the manifest, possibly through nested indexes.
 //!
 //! Only the members' offsets are recorded. Layers are streamed from there, and never unpacked on the host.
+//!
+//! fleetbox reads the archive itself instead of passing it to `podman load` in the guest. That command hashes and
+//! copies each layer several times, which takes an emulated guest far longer than unpacking the layers with tar.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -3,6 +3,8 @@
 //! An image is given either as an archive file, or as a reference that a host tool such as docker resolves. Its
 //! description is enough to look up a cached snapshot of a VM that already contains it, so the tool only exports the
 //! layers when they are needed.
+//!
+//! fleetbox has no registry client of its own, because the host's tools already know the user's logins and mirrors.
 
 use std::collections::BTreeMap;
 use std::fs::File;

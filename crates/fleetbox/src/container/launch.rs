@@ -11,6 +11,9 @@
 //! A changed variable or command therefore starts the containers again, but does not reload their images. VMs that
 //! cannot use the running snapshot are started first, and `deploy` then sets up their containers.
 //!
+//! The image snapshot is used instead of a VM disk image for each service, because each such disk image would need a
+//! full boot to make its own golden snapshot.
+//!
 //! The *golden snapshot* is a plain VM saved after its first boot. A *fork* is a VM restored from a snapshot, and a
 //! *warm* start is one that may use forks instead of booting. A *member* is the builder of one VM in the start.
 

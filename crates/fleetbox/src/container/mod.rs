@@ -1,6 +1,10 @@
 //! Runs a container in a VM. Each container gets its own VM, in which a systemd unit runs it with podman on the VM's
 //! network. This file defines [`Container`], the public builder.
 //!
+//! Docker's engine is not used in the guest, because it loads images slowly and a power cut can corrupt its store. Nor
+//! does the container get a bridge network: clustered services advertise their own address, and other VMs could not
+//! reach that one.
+//!
 //! A start passes through these files:
 //!
 //! 1. `builder` attaches a container to a `VmBuilder`, and is the only entry point from `api`. `spec` holds the

@@ -4,6 +4,9 @@
 //! podman runs the unpacked layers with `--rootfs`, so it never sees the image's configuration, and every default must
 //! be passed explicitly. Where podman and Docker behave differently, these settings select Docker's behavior. A
 //! container's *peers* are the services of its Compose file, including its own.
+//!
+//! `podman load` would apply the image's defaults, but it takes an emulated guest several times as long as unpacking
+//! the layers with tar.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -3,6 +3,10 @@
 //!
 //! Each layer is cached under a key that covers its step and all earlier ones. The build starts its VM from the last
 //! layer that is in the cache, and runs all remaining steps in that one VM. `guest` does the work inside it.
+//!
+//! Every new layer is based on the disk from which that VM started, not on the previous step's layer. That costs space,
+//! but the chain of backing files then grows by one for each build instead of each step, and cloud-hypervisor opens at
+//! most ten files in a chain.
 
 use std::time::Duration;
 

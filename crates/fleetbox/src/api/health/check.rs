@@ -249,9 +249,8 @@ impl HealthCheck {
         };
 
         let mut verdict = scan.builds.compare(&given);
-        // A fork (a VM restored from a snapshot) is recognized by its SSH host key, which differs from the key of the
-        // VM that was given the builds. A snapshot is meant to keep its builds, so an outdated one is only a warning
-        // there.
+        // A fork is recognized by its SSH host key, which differs from the key of the VM that was given the builds. A
+        // snapshot is meant to keep its builds, so an outdated one is only a warning there.
         let is_fork = given.host_key != self.vm.record().host_key;
         if is_fork {
             verdict.warnings.append(&mut verdict.outdated);

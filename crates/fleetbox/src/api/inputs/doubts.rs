@@ -13,6 +13,9 @@
 //! [`DoubtRecorder`] collects the doubts while the setup runs. Before such a program starts, it hashes the project. At
 //! the end, this *baseline* shows whether a source file changed during the setup. The result, [`SetupDoubts`], is
 //! stored in the setup's manifest and checked before each reuse of the snapshot.
+//!
+//! Tracing system calls would not remove the need for this. ptrace and seccomp disable `sudo` in a setup, and would
+//! still miss build daemons and the sources that `make` does not open.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

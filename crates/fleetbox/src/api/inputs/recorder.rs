@@ -5,6 +5,9 @@
 //! [`SetupRead`] *before* the read happens. The recorder hashes the input then, and again when the setup has ended. If
 //! the two digests differ, the input changed while the setup ran, and the snapshot may contain either version.
 //!
+//! fleetbox relies on reports instead of tracing system calls, because ptrace and seccomp would disable `sudo` in a
+//! setup, and macOS has neither in that form.
+//!
 //! A setup also reads files that it has written itself. [`InputRecorder::finish`] separates these outputs from the real
 //! inputs. Reports that something may have been read unseen go to the [`DoubtRecorder`], which can make the whole
 //! *project* an input: every file in the repository that git does not ignore.

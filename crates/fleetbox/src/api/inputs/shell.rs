@@ -5,6 +5,9 @@
 //! for anything else, and the caller then assumes that the code may read any file. A command that was missed without
 //! that flag could leave a stale snapshot in the setup cache, so the parser sets the flag whenever it is unsure.
 //!
+//! The code is analyzed instead of traced while it runs, because ptrace and seccomp would disable `sudo` in a setup,
+//! and macOS has neither in that form.
+//!
 //! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
 //! files and variables that it depends on, are unchanged.
 

@@ -3,6 +3,8 @@
 //! The guest's clock may stop while the VM is paused, depending on the backend. Setting it to the host's time
 //! afterwards would undo any earlier jump. So the guest saves its *offset* from the host's clock before a pause (the
 //! script calls it the lead), and restores that offset after it.
+//!
+//! A single Python process both reads and sets the clock, because a busy guest would lose seconds between two commands.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -3,6 +3,9 @@
 //! An *impairment* is a set of limits and errors for one disk. This file validates it and sends it to the holder (the
 //! process that runs the VM), whose backend applies it. Filling a disk needs no backend: a script in the guest
 //! allocates a large file. A *durable* disk is one that loses its unflushed writes in a power cut.
+//!
+//! The disk is filled from inside because programs must see "no space left". A full host disk would only give the guest
+//! an I/O error.
 
 use std::path::Path;
 use std::time::Duration;
@@ -246,8 +249,8 @@ impl Vm {
         }
     }
 
-    /// Returns the names of the VM's attached durable disks, which lose their unflushed writes in a power cut. Fails if
-    /// there are none, or if `required` is not among them.
+    /// Returns the names of the VM's attached durable disks. Fails if there are none, or if `required` is not among
+    /// them.
     pub(crate) async fn durable_disks(&self, required: Option<&str>) -> Result<Vec<String>> {
         self.require_capability("lose unflushed writes", |can| can.disk_loss)?;
         let record = self.current_record().await?;

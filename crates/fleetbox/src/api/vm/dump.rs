@@ -2,6 +2,8 @@
 //!
 //! This process creates the file, and passes its descriptor to the holder (the process that runs the VM), which has the
 //! VMM fill it. Nothing here reads the dump.
+//!
+//! A path would not do, because the VMM runs in a sandbox that only contains the files that it was started with.
 
 use std::os::fd::AsFd;
 use std::path::Path;

@@ -3,6 +3,8 @@
 //! Each `fleetbox` command is a new process, which would have to log in again. A *keeper* is a background process that
 //! keeps the connection open instead. `engine/keeper.rs` implements it, and these functions expose it through
 //! `__private`.
+//!
+//! The holder, the process that runs the VM, cannot do this job: it has no SSH client, and may be on another host.
 
 use super::Vm;
 use crate::base::error::Result;

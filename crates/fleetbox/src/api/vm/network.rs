@@ -3,6 +3,8 @@
 //!
 //! Guests are on a private network to which this process has no route. So the holder (the process that runs the
 //! cluster's VMs) opens each socket inside that network, and passes its file descriptor back.
+//!
+//! A route would not work in general, because every cluster uses the same subnet.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;

@@ -2,6 +2,9 @@
 //!
 //! A program's text travels with its command, so nothing has to be installed in the guest. The methods serve the
 //! library, and the free functions serve the CLI through `__private`.
+//!
+//! An installed copy would need a writable disk, which tests take away on purpose. It would also have to be verified,
+//! and that would take longer than most of the scripts do.
 
 use std::time::Duration;
 

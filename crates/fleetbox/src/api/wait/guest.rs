@@ -6,6 +6,9 @@
 //! seconds and prints what it saw last, and the host runs it again. The other conditions run one command per check.
 //! What a check saw instead of the wanted state is its *observation*. It is stored in `seen`, for the error after a
 //! timeout.
+//!
+//! The journal is polled too, instead of streamed with `journalctl -f`. A stream would need an SSH connection of its
+//! own, and a login to an emulated guest costs more than the pauses.
 
 use std::time::Duration;
 

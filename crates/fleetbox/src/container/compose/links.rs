@@ -3,6 +3,8 @@
 //!
 //! Each service runs in its own VM, so services cannot share volumes, writable host paths or network namespaces. This
 //! file reports each attempt to do so as a problem.
+//!
+//! A network file system could share a volume, but its durability would differ from what the service has in production.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -8,6 +8,8 @@
 //! inotify does not say which process opened a file. Reads by other processes therefore add inputs, which only costs a
 //! rerun. Their writes look like the setup's own outputs, unless the file was read before the write and not after it.
 //!
+//! ptrace or seccomp could tell the processes apart, but both would disable `sudo` in a setup.
+//!
 //! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
 //! files and variables that it depends on, are unchanged.
 

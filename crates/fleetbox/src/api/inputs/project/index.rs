@@ -12,6 +12,8 @@
 //! An output becomes a source as soon as git tracks it, or it changes between two test runs. If the index is lost,
 //! outputs may count as sources, which is safe.
 //!
+//! git is not asked which files have changed, because its own index can be told to assume that a file is unchanged.
+//!
 //! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
 //! files and variables that it depends on, are unchanged.
 

@@ -4,6 +4,8 @@
 //! which is enough for [`ProjectScan::stamp`] to show that nothing has changed. Otherwise [`ProjectScan::content`]
 //! computes the digests, without the test code and without the files that test runs have written.
 //!
+//! git only lists the files. fleetbox compares them itself, because git can be told to assume that a file is unchanged.
+//!
 //! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
 //! files and variables that it depends on, are unchanged.
 

@@ -6,6 +6,9 @@
 //!
 //! The program writes most kinds of damage through the guest's file system. Only a read error needs the host, which
 //! makes one sector of the virtual disk fail.
+//!
+//! Changing the virtual disk from the host would not work for the other kinds: the guest's page cache would hide the
+//! damage, a write-back could undo it, and the file's blocks would have to be mapped to sectors.
 
 mod program;
 
