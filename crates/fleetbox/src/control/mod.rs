@@ -11,6 +11,9 @@
 //!
 //! Most connections close after the reply. Some stay open, because the request's effect, such as a fault, lasts as long
 //! as the connection. The kernel closes a dead process's connections, so a killed caller leaves no such effect behind.
+//!
+//! A shared connection would need request IDs and a rule for matching descriptors to replies, and a cancelled request
+//! would leave half an exchange on it.
 
 pub(crate) mod client;
 pub(crate) mod frame;

@@ -4,6 +4,8 @@
 //! JSON. It is either the whole file, or one part of a MIME message that also contains the caller's user data. A *lean*
 //! VM, which boots without systemd and cloud-init, has a shell script in place of the file system. The engine writes
 //! both forms, in `engine::prepare::seed`.
+//!
+//! A VM's record has only the public host key, so reverting a VM to a snapshot takes the private one from here.
 
 use std::io::{self, Read};
 use std::path::Path;

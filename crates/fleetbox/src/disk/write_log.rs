@@ -11,7 +11,8 @@
 //! entry:   first sector  sector count  flags        text length   (then the text of a mark)
 //! ```
 //!
-//! The entry count is only filled in by [`finish`], because the recording may be written through a pipe.
+//! The entry count is only filled in by [`finish`], because the recording may be written through a pipe. Using the
+//! kernel's format lets other tools analyze a recording.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -3,6 +3,10 @@
 //! Each CLI command is a new process, and would have to log in to the guest again. A *keeper* is a background process
 //! that stays logged in to one VM, and runs commands for later CLI processes, which reach it through a Unix socket. It
 //! exits when it has been idle for a while, or when the VM stops. `ssh::kept` defines the protocol.
+//!
+//! The holder, which runs the cluster's VMs, cannot keep the login instead: it has no SSH client, and may be on another
+//! host. Callers send a keeper whole commands, because an SSH proxy would cost a second key exchange and a second
+//! encryption.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! Works out what a disk's boot loader would boot: the root partition, the kernel, its initrd and its arguments.
+//! Works out what a disk's boot loader would boot: the root partition, the kernel, its initrd and its arguments. The
+//! VMM then starts that kernel directly, which is faster than running the boot loader and needs no firmware.
 //!
 //! The root is the first ext4 partition that looks like an operating system. The kernel is searched for there first,
 //! and then on the other partitions, because `/boot` may be a partition of its own. On each one, these sources are

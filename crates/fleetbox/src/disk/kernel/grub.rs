@@ -16,6 +16,8 @@
 //! Finding the default therefore takes a small interpreter. It handles only variables, `if`, `load_env` and the menu,
 //! and ignores every other command. Within a menu entry, conditions are not evaluated and the first kernel counts. The
 //! script is untrusted, and nothing here does I/O.
+//!
+//! fleetbox does not run GRUB itself, because starting the kernel directly is faster and needs no firmware.
 
 use std::collections::HashMap;
 

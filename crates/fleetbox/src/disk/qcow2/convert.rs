@@ -1,5 +1,8 @@
 //! Converts a qcow2 image into a sparse raw file, so that it can be the base of VMs' disks.
 //!
+//! `qemu-img convert` is not used: a host with cloud-hypervisor may lack it, and it would copy any host file that an
+//! untrusted image refers to into the disk.
+//!
 //! The image's tables are validated before any of its data is written. The disk is then split into chunks, which
 //! several threads read, decompress and write. Each thread holds one chunk at a time, so memory use is bounded. An
 //! image with backing files is converted from the bottom up, with each file written over the result of those below it.

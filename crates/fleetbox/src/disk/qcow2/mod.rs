@@ -5,6 +5,9 @@
 //! A cluster that the file does not contain is read from the *backing file*, or as zeros if there is none. An image
 //! with a backing file is an *overlay*. All numbers are big-endian.
 //!
+//! fleetbox does not run `qemu-img`, because a user of cloud-hypervisor need not have it. Of the existing crates,
+//! `imago` does not read zstd clusters, and `qcow2-rs` silently returned zeros instead of data.
+//!
 //! Every read passes through `header`, which validates the file, then `table`, which locates the clusters, and then
 //! `cluster` if they are compressed. Two modules build on these:
 //!

@@ -1,6 +1,9 @@
 //! A read-only ext2, ext3 and ext4 reader for untrusted disks. It lets the host read files, such as the kernel, from an
 //! image without mounting it.
 //!
+//! The `ext4-view` crate is not used, because a forged image can make it panic or allocate gigabytes, and it cannot
+//! read a journal that has wrapped around.
+//!
 //! The file system is an array of *blocks*, divided into *block groups*. The *superblock* gives their sizes and the
 //! features in use. A table of *group descriptors* follows it, and each descriptor locates its group's table of
 //! *inodes*. An inode holds a file's type, size and times, and the map of its blocks. Numbers are little-endian, and

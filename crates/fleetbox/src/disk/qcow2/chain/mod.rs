@@ -2,7 +2,8 @@
 //!
 //! The disk is a *chain*: a stack of qcow2 overlays on a raw base image. To read an offset, [`DiskChain`] looks it up
 //! in each overlay from the top down. The first overlay that maps it supplies the data, and otherwise the base does.
-//! The caller lists the files, so the backing file names in the overlays are ignored.
+//! The caller lists the files, so the backing file names in the overlays are ignored. A VMM under its guest's control
+//! could have changed those names.
 //!
 //! An overlay maps the disk in fixed-size *clusters*, through two levels of tables. Its *L1 table* points to *L2
 //! tables*, which have one entry for each cluster.

@@ -1,4 +1,6 @@
 //! Writes to the top qcow2 overlay of a disk. This serves VMMs that cannot use qcow2 themselves, and merges layers.
+//! Giving those VMMs raw disks instead would mean a second kind of disk in snapshots, layers and images. This writer
+//! only appends, so it is far smaller than a crate for the whole format.
 //!
 //! The first write to a cluster copies it into the overlay. New clusters are appended to the file, and none is ever
 //! freed or moved. Each one needs two pieces of metadata (QEMU's `docs/interop/qcow2.txt`):

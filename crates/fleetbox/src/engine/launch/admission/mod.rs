@@ -1,7 +1,9 @@
 //! Makes starts wait until the host has enough memory for their VMs.
 //!
 //! All processes that use a state directory share a ledger of reservations and a queue (`store::memory`). A start locks
-//! the ledger, collects the facts in an `AdmissionCase`, and either reserves its memory or queues and polls.
+//! the ledger, collects the facts in an `AdmissionCase`, and either reserves its memory or queues and polls. The ledger
+//! consists of locked files, because the starts are in unrelated processes, any of which may be killed, and the kernel
+//! releases a dead process's locks.
 //!
 //! The queue is first come, first served, so that small VMs cannot starve a large one. Members that start together are
 //! admitted together, so that two half-started clusters cannot deadlock. When waiting could not free any memory, one
