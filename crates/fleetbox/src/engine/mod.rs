@@ -1,5 +1,9 @@
 //! The engine manages the images, snapshots and VMs of one host. The API reaches a state directory only through it.
 //!
+//! Remote calls are made at this level, and not in the protocol of the *holder* (the process that runs a cluster's
+//! VMs), because that protocol carries paths and file descriptors, and disks, locks and consoles are handled outside
+//! it.
+//!
 //! A [`HostPool`] (`pool`) chooses a host, and an [`Engine`] (`handle`) represents that host. `calls` lists an engine's
 //! operations, and `answer` defines their results. `local` runs an operation in this process. `remote` sends it to
 //! `fleetbox serve` on another host, which runs it with `local` there. `local` delegates the work:

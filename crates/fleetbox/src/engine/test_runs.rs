@@ -6,6 +6,7 @@
 //!   run the setup. They are stored on the same host as its snapshots.
 //! - A *memo* is what a caller remembers about its own input files. It is stored in the caller's state directory.
 //! - A test at a *breakpoint* holds a shared lock on a file in each VM's directory, and continues when one is removed.
+//!   It does not wait for a key press, because nextest gives a test no standard input.
 
 use std::path::PathBuf;
 use std::time::Duration;

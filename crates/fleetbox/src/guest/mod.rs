@@ -3,6 +3,8 @@
 //! A program is sent along with the command that starts it, or with the VM's boot configuration, so an image needs
 //! nothing installed. The sources are in the crate's `guest/` directory, whose README describes each one. The modules
 //! here group them by purpose, and `ssh::command::programs` starts them.
+//!
+//! An installed package would need a writable place, which tests take away on purpose by filling or breaking disks.
 
 mod program;
 

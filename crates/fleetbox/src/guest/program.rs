@@ -3,6 +3,10 @@
 //!
 //! A program travels with the command that starts it, so nothing has to be installed in the guest. A shell script
 //! becomes an argument of `sh -c`, and a Python program arrives on standard input.
+//!
+//! An installed package would need a writable place, which tests take away on purpose by filling or breaking disks.
+//! Shell scripts do not go through the Python loader, because Python takes about a second to start in an emulated
+//! guest.
 
 use crate::base::digest::Sha256;
 use crate::base::text::hex;

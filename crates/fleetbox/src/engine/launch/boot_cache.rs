@@ -2,7 +2,8 @@
 //! booting. It reuses the caches, such as compiled AppArmor profiles, from another golden snapshot of the same image.
 //!
 //! The caches are delivered in the initrd, because AppArmor runs before cloud-init can write anything, and the host
-//! cannot modify an ext4 file system.
+//! cannot modify an ext4 file system. The VM does not simply boot from the other snapshot's disk, because a test would
+//! then find an earlier boot in the journal and in cloud-init's state, depending on what was cached.
 
 use super::context::Launch;
 use super::prepared::PreparedLaunch;

@@ -3,6 +3,9 @@
 //! A *fixture* is a read-only copy of a host directory, packed into a drive. Drives are packed anew for each boot or
 //! warm start, but a fork of a named snapshot gets the saved ones. Members that start together (*siblings*) share them
 //! through hard links, and a remote caller uploads them already packed. `disk::fixture` writes the file systems.
+//!
+//! Unlike a shared directory, a drive needs no server on the host and no driver that a stock guest might lack. It also
+//! works alike on every VMM, and a snapshot can contain it.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

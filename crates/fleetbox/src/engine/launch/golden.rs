@@ -5,6 +5,9 @@
 //! that configuration. Concurrent starts wait on a lock for that key, and then use the same snapshot. If no snapshot
 //! can be saved, the start falls back to a cold boot.
 //!
+//! Hot-plugging memory and vCPUs into a single snapshot would avoid the boot for each size, but the kernel sizes its
+//! tables and limits by what it finds when it boots.
+//!
 //! There are two cache keys: `key` identifies a whole snapshot, and `root_key` only its root disk. That disk is reused
 //! by *lean boots*, which skip cloud-init and so need a configured disk, and as a source of *boot caches*, such as
 //! compiled AppArmor profiles. Any change to the hashed bytes invalidates users' caches.

@@ -4,6 +4,8 @@
 //! `plan_start` first chooses between a direct kernel boot and firmware. Its result, a `PlannedStart`, does not depend
 //! on a VM's directory, so it can be used for snapshot keys and compatibility checks before the VM exists.
 //! `PlannedStart::plan` then adds one VM's record and files.
+//!
+//! A direct boot is the default, because firmware takes seconds longer under emulation, and not every host has one.
 
 use std::path::PathBuf;
 

@@ -2,7 +2,8 @@
 //!
 //! A lean boot skips cloud-init, so it needs a *provisioned root*: a disk on which cloud-init has already created the
 //! user and grown the file system. The disk of a golden snapshot (a VM that was saved after its first full boot) is
-//! exactly that. One such disk serves any kernel, vCPUs, memory and devices.
+//! exactly that. One such disk serves any kernel, vCPUs, memory and devices. Reusing it means that the guest is
+//! configured in the image's own way, and that no second kind of cache is needed.
 
 use super::context::Launch;
 use super::prepared::{PreparedLaunch, prepare};

@@ -202,7 +202,8 @@ impl CloudInitOutcome {
         let mut notes: Vec<_> =
             notes.iter().map(|said| format!("cloud-init warning: {said}")).collect();
         // cloud-init only fails a script if its last command fails, which is then among the errors above. It carries on
-        // after the other commands, so their failures are only pointed out.
+        // after the other commands, so their failures are only pointed out. They are not errors, because a line such as
+        // `grep -q x file && …` fails on purpose.
         if !self.failed_commands.is_empty() {
             notes.push(format!(
                 "a user data command failed, but the following commands still ran:\n{}",

@@ -1,7 +1,8 @@
 //! Creates the files of a VM's extra disks, and carries them into snapshots and forks.
 //!
 //! An extra disk is a chain of qcow2 files, of which the guest only writes to the topmost one, the *overlay*. The
-//! *base* is a raw copy of the user's file, and a disk that started blank has none.
+//! *base* is a raw copy of the user's file, and a disk that started blank has none. The user's file is not used in
+//! place, because it may be replaced while the VM runs, and a VMM that runs as another user could not read it.
 //!
 //! ```text
 //! overlay N ─► layer N-1 ─► … ─► layer 0 ─► base

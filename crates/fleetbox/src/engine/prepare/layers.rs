@@ -2,7 +2,8 @@
 //!
 //! A *layer* is a read-only overlay between the raw image and a VM's own disk. Each snapshot or image build adds one,
 //! but cloud-hypervisor limits the length of a chain. Other directories have hard links to the existing layers, so a
-//! merge always writes a new file and never changes a layer.
+//! merge always writes a new file and never changes a layer. Chains are merged on every backend, because an image that
+//! is built with one must work with all of them.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! A *link* is the caller's HTTP/2 connection to one remote engine.
+//! A *link* is the caller's HTTP/2 connection to one remote engine. HTTP/2 only serves to multiplex the operations over
+//! one byte stream. It was chosen over yamux for its stream resets and limits.
 //!
 //! A process has one [`HostLink`] for each host. It connects at the first request, and a task on the link thread then
 //! drives the connection. `dial` repairs brief outages without the streams noticing. If the connection is lost for

@@ -13,6 +13,8 @@
 //! its `link`. On the host, `stdio` is the process `fleetbox serve`. It passes the byte stream to `serve`, which runs
 //! the operation on a local engine and writes the progress events and the answer back.
 //!
+//! A transport's process handles the login and the encryption, so a user's build needs no client library for it.
+//!
 //! A *holder* is the process that runs one cluster's VMs, and a *blob* is an uploaded file.
 
 pub(super) mod activity;

@@ -43,7 +43,6 @@ pub(super) async fn serve(
     let accept_streams = async {
         let mut connection = settings.handshake(io).await?;
         while let Some((request, mut response)) = connection.accept().await.transpose()? {
-            // Reap the tasks that have finished.
             while tasks.try_join_next().is_some() {}
 
             // The response's headers carry no information, so they are sent at once. Results and errors go in its body.

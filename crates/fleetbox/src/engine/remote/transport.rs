@@ -2,7 +2,8 @@
 //!
 //! A *transport* is such a child whose standard input and output lead to an engine. The end of its standard error is
 //! kept, because that is where it explains a failed login or a lost connection. [`run`] handles one-off commands in the
-//! same way.
+//! same way. The child handles the login and the encryption, so a user's build needs no client library for any
+//! transport.
 //!
 //! A *session* is here one caller's conversation with a remote engine. It outlives a lost transport: the engine waits
 //! for a while, and the caller resumes the session over a new one.

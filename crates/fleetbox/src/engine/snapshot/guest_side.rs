@@ -5,6 +5,9 @@
 //! a message from the holder, the host process that runs the VM. In a fork, that message contains the new identity. In
 //! the original VM, it tells the helper to keep the current one. The helper must exit once it has done that work.
 //!
+//! The message is a raw Ethernet frame, not an SSH command. It therefore arrives before the fork is connected, passes
+//! any firewall in the guest, and needs no login, which takes a second under emulation.
+//!
 //! The helper also stops the guest's systemd timers during a save. It resets the start limit of every unit that it
 //! restarts, because systemd fails a unit that starts more than five times in ten seconds.
 

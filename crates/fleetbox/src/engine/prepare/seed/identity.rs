@@ -9,6 +9,9 @@
 //! The disk therefore carries a *stamp*, one line of JSON that describes the identity in its files. Every boot compares
 //! that stamp with the one in the *seed*, this VM's own configuration drive, and replaces the values that differ. The
 //! guest's code is in `guest/identity/`.
+//!
+//! Giving the fork a new cloud-init instance ID would be simpler, but cloud-init would then configure it as a new
+//! machine at its first reboot, and undo what a test has changed.
 
 use std::net::Ipv4Addr;
 

@@ -2,7 +2,8 @@
 //!
 //! This seed is a shell script that runs as the guest's init. It is written directly to the drive, without a file
 //! system, so the kernel needs neither an initramfs nor FAT support. The script consists of shell functions, mostly
-//! from `guest/boot/lean.sh`, followed by calls to them with this VM's values.
+//! from `guest/boot/lean.sh`, followed by calls to them with this VM's values. Unlike a compiled init, a script needs
+//! no build for each guest architecture.
 
 use std::net::Ipv4Addr;
 use std::path::Path;

@@ -1,5 +1,7 @@
 //! Runs kubectl for one namespace. Its async methods must run on the link thread, which has the runtime for all
 //! connections to remote hosts.
+//!
+//! kubectl handles the login and the encryption, so a user's build needs no Kubernetes client library.
 
 use std::time::Duration;
 

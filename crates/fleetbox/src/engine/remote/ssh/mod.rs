@@ -1,5 +1,5 @@
 //! Uses the system's ssh to start an *engine* (`fleetbox serve`) on a remote host, and installs the binary on a host
-//! that lacks it.
+//! that lacks it. ssh handles the login and the encryption, so fleetbox needs no client library for reaching hosts.
 //!
 //! A test runner starts many *callers*, local processes that need the host, at once. They coordinate through files in
 //! the local state directory, so that only one sends the binary.

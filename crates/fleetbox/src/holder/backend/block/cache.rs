@@ -1,5 +1,6 @@
 //! The write cache of a *durable disk*, which loses its unflushed writes in a simulated power cut. The cache holds
-//! writes and discards until the guest flushes.
+//! writes and discards until the guest flushes. Without it, killing the VMM would lose almost nothing, because the
+//! writes would already be in the host's page cache.
 //!
 //! A real disk writes some of its cache out when the cache is full. This one never does, because that would hide a
 //! missing `fsync` after a large write. To bound its memory, it moves changes to a temporary file instead (see

@@ -1,6 +1,10 @@
 //! Serves a *durable disk*, one that loses its unflushed writes in a power cut, to any VMM that speaks the network
 //! block device protocol (NBD).
 //!
+//! Killing a VMM that writes the file itself loses almost nothing, because its writes are already in the host's page
+//! cache. The server handles qcow2 itself, because below QEMU's qcow2 driver it would see the file's offsets and the
+//! flushes of its tables, and could neither record nor tear the guest's writes.
+//!
 //! A thread runs the NBD server, and handles each request that changes the disk in `DurableDisk::apply`. Meanwhile, the
 //! holder (the process that runs a cluster's VMs) can call the other methods to:
 //!

@@ -4,6 +4,9 @@
 //! A connection has two phases. In the "fixed newstyle" handshake, the client sends *options* to learn about the disk,
 //! which NBD calls the *export*. Then it sends *requests*, which are passed to a `BlockDevice` one at a time and get
 //! "simple replies". All numbers are big-endian, and no disk data is kept here.
+//!
+//! The `nbd` crate is not used, because a failed flush ends its connection. If the host's disk filled up, the guest
+//! would lose its whole disk.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;

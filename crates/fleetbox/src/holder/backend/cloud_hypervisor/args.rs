@@ -1,5 +1,8 @@
 //! Builds cloud-hypervisor's command line from a boot plan. Nothing here does I/O.
 //!
+//! The VM is configured by arguments and not through the REST API, because they appear as one line in the VMM's log,
+//! which a developer can run by hand.
+//!
 //! `arguments` boots a VM, and `restore_arguments` restores one. `description` is almost the same text as `arguments`,
 //! and snapshots store its hash to tell whether they fit a VM. For any plan that a release supported, no byte of the
 //! description may change, nor the order of its arguments.

@@ -12,6 +12,9 @@
 //! `server` does the same for device servers, such as swtpm and virtiofsd. Nothing here starts a process:
 //! `sys::linux::confine` applies the result between `fork` and `exec`. `SECURITY.md` has a table of a VMM's rights,
 //! which a test compares with running VMMs.
+//!
+//! A private root is preferred to Landlock, because it also works on kernels without Landlock, and the VMM does not
+//! even see the host's other files.
 
 mod installation;
 mod kvm;

@@ -6,7 +6,8 @@
 //! age instead. A guest restored from such a state would see time stand still until KVM's clock reaches the old value.
 //!
 //! The fix is to clear the flag that marks the saved clock as reliable. QEMU then computes the clock from the guest's
-//! memory and the CPU's time stamp counter, which were both saved correctly. The rest of the state is not parsed.
+//! memory and the CPU's time stamp counter, which were both saved correctly. The rest of the state is not parsed. The
+//! property `kvmclock.x-mach-use-reliable-get-clock` did the same without a patch, but QEMU 11.1 no longer has it.
 
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;

@@ -3,7 +3,8 @@
 //! The caller's user data consists of *parts*, such as cloud-configs and scripts. They are not merged here. They go
 //! into one MIME message along with fleetbox's own config, and cloud-init merges them in the guest (see "Merging user
 //! data sections" in its manual). This file adapts fleetbox's config to those parts, and orders everything so that the
-//! guest always keeps the user, name and host key that fleetbox needs.
+//! guest always keeps the user, name and host key that fleetbox needs. MIME is used because, unlike
+//! cloud-init's archive format, it can hold an `#include`.
 //!
 //! A part is *opaque* if only the guest can find out which keys it sets, as with an `#include`.
 

@@ -1,5 +1,7 @@
 //! Serves a VM's qcow2 disk as a raw disk over the network block device protocol (NBD). The `vz` backend needs this,
 //! because Apple's Virtualization.framework only reads raw disks. It also applies the disk faults that a test asks for.
+//! Using a raw clone of the image instead would add a second kind of disk to snapshots, layers and images, and
+//! allow no such faults.
 //!
 //! Apple's NBD client never sends a flush or a disconnect request. So this disk has no cache, and each write is in the
 //! *overlay*, the disk's topmost qcow2 file, before it is answered. The server listens on a Unix socket, to which the
