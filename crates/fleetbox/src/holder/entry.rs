@@ -3,6 +3,8 @@
 //! fleetbox starts a holder, the process that runs a cluster's VMs and network, by re-executing the current program,
 //! which may be any test binary. If `sys::reexec` finds that this process was started that way, the hook takes over and
 //! `main` never runs. Otherwise it returns immediately.
+//!
+//! Re-executing lets a test binary run VMs without a separately installed program.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -2,6 +2,9 @@
 //! control socket, checks who is connecting, reads one request from each, and sends the reply. `request.rs` carries out
 //! the requests.
 //!
+//! Each request has a connection of its own, so a caller that gives up leaves no half-finished exchange behind, and the
+//! protocol needs neither request IDs nor a rule for matching passed descriptors to replies.
+//!
 //! A caller keeps the holder alive by keeping a connection open, which is called a *hold*. The loop ends when no holds
 //! and no *detached* VMs (which keep running without a hold) remain, or on a `Close` request or SIGTERM. The holder
 //! then kills its VMs and cleans up.

@@ -3,6 +3,9 @@
 //!
 //! Each server is a sandboxed child of the holder (the process that runs a cluster's VMs), and talks to the VMM over a
 //! socket that both inherit. `vmm` kills the servers when the VM ends. Nothing here depends on which VMM is used.
+//!
+//! 9p would share a directory without a server, but it runs inside the VMM, which would then need the user's rights to
+//! that directory. It also cannot map file owners.
 
 use std::fs::File;
 use std::io;

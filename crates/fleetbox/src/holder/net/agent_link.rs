@@ -2,6 +2,10 @@
 //!
 //! A link is a network of its own with just that VM on it. No other VM, host program or fault can therefore touch it.
 //! It is of the same kind as the cluster's network, because a VMM takes only one kind of descriptor.
+//!
+//! The channel is a NIC because every VMM can save and restore one, and every guest has its driver. virtio-serial is a
+//! single byte stream that would need multiplexing, and QEMU's vsock addresses are host-wide, so VMs restored from one
+//! snapshot would collide.
 
 use std::io;
 use std::os::fd::OwnedFd;

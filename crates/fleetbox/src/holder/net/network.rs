@@ -3,6 +3,9 @@
 //! Most methods forward to the *kernel network* (a Linux bridge in a namespace) if the cluster has one, and to the
 //! userspace *switch* otherwise. The switch always exists, because its thread also runs the *gateway*, the guests' NAT
 //! router, so a few operations go to both.
+//!
+//! There are two implementations because the kernel network is faster, but needs a network namespace and
+//! `/dev/net/tun`, which macOS and many containers do not provide.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};

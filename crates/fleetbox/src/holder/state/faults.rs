@@ -3,6 +3,8 @@
 //! A fault is never applied or undone on its own. Whenever the faults, members or devices change, `apply_faults` gets
 //! the desired state from `combined_faults` and passes it to the network and the backends, which handle the actual
 //! frames and disk requests. The lock on [`Faults`] is held throughout, so updates cannot overtake each other.
+//!
+//! Undoing a single fault would not work, because faults can overlap and heal in any order, and members come and go.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -4,6 +4,9 @@
 //! The connection that started the holder has a hold until it closes, as does any that requests one. A member is killed
 //! when its last hold is released, unless it is *detached*, which lets it run without one. The holder exits once there
 //! are neither holds nor detached members.
+//!
+//! Holds are connections because the kernel closes those of a dead process. Nothing else has to track the callers, and
+//! several processes can hold the same member.
 
 use std::sync::Arc;
 

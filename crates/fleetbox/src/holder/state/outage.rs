@@ -3,6 +3,9 @@
 //! The request handler keeps an [`OutageState`] until the caller hangs up, and then passes it to `end_outage`. A member
 //! that was off boots from the plan that it ran with. No member is created or reconfigured here.
 //!
+//! The caller could pause and resume a member with two requests, but if it were killed in between, the member would
+//! stay paused. An outage ends with its connection, so it also ends when the caller dies.
+//!
 //! A member that is off for an outage is marked as *away*. A *hold* keeps a member, or the holder process itself, alive
 //! for a caller, and a *detached* member runs without one.
 

@@ -3,6 +3,9 @@
 //! The VMM loads the kernel directly, and starts the same one after every reset, so an upgrade in the guest would have
 //! no effect. The holder therefore inspects the disk (see `disk/kernel`) before each boot and after each reset. If a
 //! reset reveals another kernel or command line, the member gets a new VMM.
+//!
+//! Booting through firmware and the guest's boot loader would need none of this, but it takes seconds longer under
+//! emulation, and every host would need a firmware.
 
 use std::sync::Arc;
 

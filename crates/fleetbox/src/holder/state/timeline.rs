@@ -2,6 +2,9 @@
 //! faults.
 //!
 //! Write errors are only logged, because the action on a VM matters more than its record.
+//!
+//! Only the holder (this process) writes the timeline, because it sees everything that is done to the cluster. Callers
+//! report to it the faults that they inject inside a guest.
 
 use super::HolderState;
 use crate::base::mutex::unpoisoned;

@@ -5,6 +5,9 @@
 //! *source*, is live-migrated to a second QEMU, the *receiver*, whose memory is the new file. The receiver never runs
 //! the guest. It only writes out the device state, and is then killed.
 //!
+//! QEMU's `savevm`, or a migration straight to a file, would be simpler. But each restore would then have to read all
+//! the memory at once, and forks would share none of it.
+//!
 //! ```text
 //! source ══ live migration ══► relay ══► receiver, whose memory is the file ──► device state
 //!    │ pauses briefly            └─► pages of the memory file

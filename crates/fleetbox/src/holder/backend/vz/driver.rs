@@ -2,6 +2,9 @@
 //!
 //! The framework only offers basic steps, and refuses those that do not fit the VM's current state. So the driver
 //! tracks that state, and runs one operation at a time. The `Framework` trait hides how a call reaches the framework.
+//!
+//! This logic runs in the holder, the VMM's parent, and the VMM only makes the calls. That keeps the macOS-specific
+//! code small, and lets the backend be tested on Linux with a stand-in VMM.
 
 use std::io;
 use std::path::Path;

@@ -2,7 +2,8 @@
 //!
 //! The framework is a library that only a signed program may use. So the VMM is a signed copy of the current
 //! executable, which makes the calls that the holder (the process that runs a cluster's VMs) sends it. The holder never
-//! calls the framework itself.
+//! calls the framework itself. It therefore needs no entitlement, an abort in the framework ends only one VM, and a
+//! power cut is a kill.
 //!
 //! ```text
 //! plan ─► configuration ─► driver ─► connection ══ a JSON line for each call ══► process ─► sys ─► the framework

@@ -1,6 +1,7 @@
 //! The main loop of a `vz` VMM. It runs before `main` in a signed copy of the executable, and passes calls from the
 //! holder (the process that runs a cluster's VMs) to Virtualization.framework. The holder makes all decisions, and the
-//! VMM exits when the holder does.
+//! VMM exits when the holder does. Keeping the decisions out of this process lets them be tested on Linux, with a
+//! stand-in for it.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

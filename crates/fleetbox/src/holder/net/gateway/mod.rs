@@ -1,7 +1,11 @@
 //! The guests' default gateway: a userspace NAT that turns their packets into operations on host sockets.
 //!
-//! It runs on the thread of the userspace switch, which reads and writes the frames. It requests every outbound socket
-//! from the *service* (`gateway_service`), which runs on another thread and applies the egress policy.
+//! Redirecting connections to a proxy in the kernel would let a guest's `connect` succeed before the real destination
+//! has answered, and would not work on hosts without network namespaces. passt and slirp4netns are separate Linux-only
+//! programs, and each guest would need its own.
+//!
+//! The gateway runs on the thread of the userspace switch, which reads and writes the frames. It requests every
+//! outbound socket from the *service* (`gateway_service`), which runs on another thread and applies the egress policy.
 //!
 //! 1. [`Gateway::handle_frame`] receives a frame. `segment` parses the packet, and `fragment` reassembles it if needed.
 //! 2. `local` answers ARP, neighbour discovery and pings to the gateway itself. TCP goes to `tcp`, which keeps one

@@ -1,5 +1,6 @@
 //! A userspace Ethernet switch that needs no privileges. Each port is a socket pair that carries one frame per message,
-//! and the guest's VMM holds the other end.
+//! and the guest's VMM holds the other end. It is slower than a kernel bridge, but also works without network
+//! namespaces or taps, as on macOS and in containers.
 //!
 //! One thread (`event_loop`) owns all state, including the gateway. [`Switch`] is the handle that sends it commands. A
 //! frame from a guest takes this path:

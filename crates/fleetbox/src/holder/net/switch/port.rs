@@ -25,6 +25,9 @@ pub(super) fn uses_datagram_sockets() -> bool {
 }
 
 /// Creates a non-blocking socket pair that preserves frame boundaries.
+///
+/// Linux uses `SOCK_SEQPACKET` by default. With `SOCK_DGRAM` the switch would not notice when a VMM ends, and the
+/// kernel would only queue about ten frames.
 pub(super) fn frame_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let kind = if uses_datagram_sockets() { Type::DGRAM } else { FRAME_SOCKET };
     let (ours, theirs) = Socket::pair(Domain::UNIX, kind, None)?;
