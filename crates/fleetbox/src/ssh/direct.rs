@@ -8,6 +8,9 @@
 //!
 //! The task reads the channel at all times, unless the reader of a stream pauses. The channel's window then fills, and
 //! the command has to wait.
+//!
+//! Each command gets a new channel, and so a new shell. A shell that stayed open between commands would have read its
+//! startup files before the test changed them, and would be part of every snapshot.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -7,6 +7,8 @@
 //!
 //! If the files are the same as at the previous check, the command is released. Otherwise the login is *stale*, and the
 //! command starts over on a new connection. Commands that are already running keep their old login.
+//!
+//! A guest process that watched those files would be faster, but tests would see it and snapshots would contain it.
 
 use std::pin::pin;
 use std::time::Duration;

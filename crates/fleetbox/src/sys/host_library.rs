@@ -3,6 +3,9 @@
 //!
 //! libdeflate is faster than flate2 in any build. libzstd is only used in an unoptimized build, where it is several
 //! times as fast as the copy that cargo has compiled.
+//!
+//! The libdeflater crate would be as fast, but a build can link a native library only once, so it would conflict with
+//! another version of that crate among a user's dependencies.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::mem::transmute;

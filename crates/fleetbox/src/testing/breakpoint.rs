@@ -1,5 +1,8 @@
 //! Pauses a test until the user runs `fleetbox resume`. The VMs keep running, so that the user can log in.
 //!
+//! The pause is a locked file in the VM's directory rather than a wait for a key press, because nextest gives a test no
+//! standard input.
+//!
 //! The time spent paused is tracked here, and `time_limit` adds it to the test's deadline.
 
 use std::collections::BTreeMap;

@@ -2,6 +2,9 @@
 //!
 //! [`MimeEntity`] parses one level of a message, and is lenient in the same ways as Python's parser, which cloud-init
 //! uses. [`message`] writes a flat multipart message.
+//!
+//! A MIME crate is not used because messages and archives can nest inside each other, and all levels must share one
+//! limit. The caller does the recursion and keeps that count.
 
 use data_encoding::{BASE64, BASE64_MIME, HEXUPPER_PERMISSIVE};
 

@@ -4,6 +4,10 @@
 //! `running` decides from the request's [`AgentUse`] whether to try the agent, `dial` connects and waits for the
 //! greeting, and `command` exchanges the frames of `wire` until the command has exited. The guest's side is in
 //! `guest/agent/`.
+//!
+//! The channel is a NIC because every VMM can save and restore one, and TCP provides flow control and simply resets its
+//! connections after a restore. virtio-serial is a single byte stream that would need multiplexing, and QEMU's vsock
+//! addresses are host-wide, so copies of one VM would collide.
 
 mod command;
 mod dial;

@@ -9,6 +9,8 @@
 //! 2. The keeper runs the command as if it were its own. It sends `Started`, the output, and `Ended`.
 //! 3. Meanwhile the caller sends input and [`Control`](super::running::Control) messages.
 //!
+//! The keeper takes whole commands because an SSH proxy would cost a second key exchange and a second encryption.
+//!
 //! Input has flow control: the caller only sends what the keeper has room for, and the keeper acknowledges what the
 //! command has taken. Unread input therefore never blocks the stream, and a message that ends the command always gets
 //! through.

@@ -2,6 +2,9 @@
 //! privileges and its resource limits. The caller, `holder/backend/confine/`, decides which files a VMM needs and
 //! describes them in a [`Confinement`].
 //!
+//! A private root directory is preferred to landlock's file rules: it works on kernels without landlock, and the child
+//! does not even see the host's other files. Those rules are the fallback where a container forbids mounts.
+//!
 //! Everything is prepared before the fork. The child of a multithreaded process may only make async-signal-safe calls
 //! (signal-safety(7)), so [`Confinement::enter`] only makes system calls on prepared values, and neither allocates nor
 //! takes a lock. The steps that need capabilities come first, and seccomp comes last because it forbids some of them:

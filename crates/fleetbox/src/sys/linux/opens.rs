@@ -1,6 +1,8 @@
 //! Records which files in a set of directories are opened, to learn which files a test's *setup* reads. A setup
 //! prepares VMs, and its result is cached until one of those files changes. It uses inotify(7), which needs no
 //! privileges but cannot tell which process opened a file.
+//!
+//! Tracing system calls with ptrace or seccomp would identify the process, but both would disable `sudo` in a setup.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -6,6 +6,9 @@
 //! A *mark* is a line with which the workload records that the program has acknowledged a change. A *crash state* is
 //! one of the disk contents that a power cut could leave. The user's *check* examines each state in a *fork*, a copy of
 //! the VM restored from a snapshot.
+//!
+//! A new fork costs a restore and a login, which take several times as long as a check. So one fork checks many states,
+//! and between them the agent proves that the disk is released and undoes the check's changes.
 
 use std::time::Duration;
 

@@ -4,7 +4,8 @@
 //! given to the kernel. Each component is opened relative to its parent's descriptor, starting at the destination, and
 //! never through a link.
 //!
-//! Symbolic links that point outside the destination are not created at all. Hard links may only name files of the same
+//! Symbolic links that point outside the destination are not created at all. They do not fail the copy, because
+//! ordinary directories such as `/etc` contain links to absolute paths. Hard links may only name files of the same
 //! copy.
 
 use std::collections::HashSet;

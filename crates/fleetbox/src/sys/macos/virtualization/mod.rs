@@ -1,6 +1,9 @@
 //! Runs one VM with Apple's Virtualization.framework, inside the VMM process of the `vz` backend. That process takes
 //! its orders from the *holder*, the background process that runs a cluster's VMs and network.
 //!
+//! The holder does not call the framework itself. With a process for each VM, only that process needs the framework's
+//! entitlement, an abort ends just one VM, and a power cut is a kill.
+//!
 //! The framework aborts the process if a VM is used, or even dropped, anywhere but on its own serial dispatch queue. So
 //! [`VmQueue::call`] only puts the holder's `VzCall` on that queue, and the result comes back later as a `VzReport`
 //! through a callback. Nothing here may wait for the queue. To create the VM, `devices.rs` translates its configuration
