@@ -5,6 +5,9 @@
 //! builds the *crash states* that a power cut could leave on the disk, and runs the user's *check* on each one in a
 //! fork of the VM. A state that fails twice becomes a *finding*. The *uncrashed disk* is the state with every write.
 //!
+//! The recordings come from a real file system. Deriving the states from a trace of system calls would cover more, but
+//! needs a simulation of the file system, whose errors would be false alarms.
+//!
 //! `pipeline` takes a test through these stages:
 //!
 //! 1. `validate` checks the settings. `prepare` creates the disk and runs the setup, and the VM is saved (`saved`).

@@ -5,6 +5,9 @@
 //! in the guest. A recovery, the program's restart after a crash, is recorded in the same way, with the user's check in
 //! place of the workload.
 //!
+//! Each model takes a real run on a real file system. Deriving the possible disk contents from a trace of system calls
+//! would cover more, but needs a simulation of the file system, whose errors would be false alarms.
+//!
 //! A *mark* is a line with which the workload records that the program has acknowledged a change. The *lazy* model
 //! writes data back as late as possible, and the *eager* model after each system call. The *reordered* model writes
 //! back at once, but has slow flushes. The *portable* model is lazy, without ext4's safeguards.

@@ -6,6 +6,9 @@
 //! background task sends the requests, hands each answer to the caller that waits for it, and passes all other events,
 //! such as the server's output and exits, to a callback.
 //!
+//! Operations go through the agent because a new SSH session for each would cost an emulated guest more than most
+//! clients do. The agent also learns how the server's processes exit, because it is their ancestor.
+//!
 //! The agent survives a snapshot. It is *parked* first, which makes it wait for a new connection in each *fork*, a VM
 //! restored from that snapshot.
 

@@ -3,6 +3,9 @@
 //! A fault test either runs a shell command for each operation, or sends each operation as a line to a *long-lived
 //! client*, a program of the user's that keeps running. A reply is converted to the exit code and output that a command
 //! would have produced, so that the rest of the test can treat both alike.
+//!
+//! Each reply repeats its request's ID. If replies were matched by their order, one stray line would shift all later
+//! ones, and could turn a refusal into an acknowledgement.
 
 use serde::Deserialize;
 

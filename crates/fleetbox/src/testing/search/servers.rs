@@ -7,7 +7,8 @@
 //!
 //! Here a *member* is a VM that runs a server. The cluster's other VMs only get an agent to observe the faults. A
 //! *fork* is a cluster restored from a snapshot. Agents are *parked* before the snapshot, which makes them wait for a
-//! new connection in each fork.
+//! new connection in each fork. An agent is saved rather than started anew because it must remain the ancestor of the
+//! server's processes to learn how they exit.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};

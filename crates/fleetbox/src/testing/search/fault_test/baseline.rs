@@ -422,7 +422,7 @@ async fn supported_fault_kinds(
         ]);
     }
 
-    // Link faults need netem, which the host's kernel may lack, so try one.
+    // Link faults, such as added latency, only count as supported if a trial one can be applied on this host.
     match fork.link(vms[0].label()).latency(Duration::from_millis(1)).apply().await {
         Ok(fault) => fault.heal().await?,
         Err(_) => kinds.retain(|kind| *kind != PlanKind::Link),

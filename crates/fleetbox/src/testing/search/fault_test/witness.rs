@@ -3,7 +3,8 @@
 //! Requesting a fault proves nothing: systemd may restart a killed server, and a time daemon may undo a clock jump. The
 //! test would then pass without having tested anything. So the [`Witness`] keeps asking each VM's agent for a *sample*
 //! of what it notices: its clocks, its boot ID, whether its server is running, and which peers it hears. To test the
-//! network, each sample also sends a *beacon*, a numbered UDP packet, to every other VM.
+//! network, each sample also sends a *beacon*, a numbered UDP packet, to every other VM. The system's own traffic would
+//! not do as evidence, because a quiet link looks like a cut one.
 //!
 //! Evidence is kept for one *phase*, a group of overlapping faults. When the phase is over, the rules in
 //! `api/cluster/fault_plan/kinds/` decide from the samples whether each fault had its effect, and the run logs that.

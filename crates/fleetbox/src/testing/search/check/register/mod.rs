@@ -11,7 +11,8 @@
 //!
 //! The checker builds that sequence one operation at a time, and backtracks at a dead end. This is Wing and Gong's
 //! depth-first search, with Lowe's cache of visited states ("Testing for linearizability", 2017). It can take
-//! exponential time, so it may give up.
+//! exponential time, so it may give up. It is written here because the crate porcupine-rs 0.3 would add criterion and
+//! regex to every user's build, and stateright is a whole model checker.
 
 use std::collections::HashSet;
 use std::time::Instant;

@@ -11,6 +11,9 @@
 //! carries it out and records it in the history and in `progress`, which the run watches. `wake` times the first read
 //! after a pause. This file contains what a run calls directly.
 //!
+//! A client's shell keeps running and forks for each operation, because a new SSH session or a new shell would cost an
+//! emulated guest more than most of the commands do.
+//!
 //! The clients test either a *set*, to which each write adds a new number, or a *register*, whose single value each
 //! write replaces.
 
