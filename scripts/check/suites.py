@@ -191,7 +191,7 @@ SUITES = [
         Tests("tests", ["crash_modes", "lost-writes/redis::failed_fsync"], ignored="all", prefix='REDIS_6_0="$tools/redis-6.0"',
               uses=["debian-12-stores", "redis-6.0"]),
     ]),
-    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=55, steps=[
+    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=70, steps=[
         Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
         Tests("qemu", ["fault_backends"], ignored="all", prefix="on_backend qemu", uses=["default-guest"]),
     ]),

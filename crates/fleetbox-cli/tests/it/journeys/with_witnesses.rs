@@ -113,3 +113,21 @@ fn a_compose_service_that_restarts_itself() {
 fn a_recovery_begins_when_its_container_runs() {
     super::run_with_arguments("fault-cases.sh", &["slow_container"]);
 }
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn textbook_bugs_of_replication_are_found() {
+    super::run_with_arguments("fault-textbook.sh", &["replication"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn a_log_without_checksums_is_found_and_a_safe_rejoin_passes() {
+    super::run_with_arguments("fault-textbook.sh", &["damaged_log"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn a_compaction_in_place_is_found_and_one_by_rename_passes() {
+    super::run_with_arguments("fault-textbook.sh", &["compaction"]);
+}
