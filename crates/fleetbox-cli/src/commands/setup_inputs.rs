@@ -20,10 +20,13 @@ struct CachedSetup {
 }
 
 pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
-    // A snapshot's name contains the setup's name in normalized form, so normalize the search text too.
+    // A snapshot's name contains the start of the setup's name, in lowercase and with hyphens for other characters than
+    // letters and digits. `label_of` approximates that for the search text: it lowercases it, and turns `_` and `.`
+    // into hyphens, but leaves spaces and other punctuation as they are.
     let name_part = wanted.map_or_default(label_of);
     let mut setups = Vec::new();
     let mut code = 0;
+    // The listing has already warned about any remote hosts that did not answer, so their errors are dropped.
     for entry in without_unreachable_hosts(fleetbox::snapshots()?) {
         let snapshot = match entry {
             Ok(snapshot) => snapshot,
@@ -65,6 +68,7 @@ fn print(setup: &CachedSetup) -> io::Result<()> {
     writeln!(out, "{}", setup.snapshot)?;
     for SetupInput { kind, name, detail } in &setup.inputs {
         let separator = if detail.is_empty() { "" } else { ": " };
+        // `harmless` escapes control characters, so that a file's name cannot control the terminal.
         writeln!(out, "  {kind:12} {}", harmless(format!("{name}{separator}{detail}").as_bytes()))?;
     }
     Ok(())

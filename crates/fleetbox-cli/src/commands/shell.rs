@@ -1,4 +1,5 @@
 //! `fleetbox completion` and `fleetbox man` generate shell completions and man pages from the definitions in `args`.
+//! Both are for the user's shell on the host, and involve no shell in a VM.
 
 use std::io::Write;
 use std::path::Path;
@@ -26,6 +27,7 @@ pub(super) fn completion(shell: CompletionShell) -> Outcome {
     };
 
     // The script sets the variable `COMPLETE` when it calls us, which `main` checks before anything else.
+    // The three names are an identifier for use in the script, the command to complete, and the program to call.
     let mut script = Vec::new();
     let generated =
         completer.write_registration("COMPLETE", "fleetbox", "fleetbox", "fleetbox", &mut script);

@@ -39,7 +39,8 @@ pub(super) struct TestVms<'a> {
 impl TestVms<'_> {
     pub(super) fn add_to(self, mut test: Test, options: &ScopeOptions) -> Test {
         let VmSource { machine, compose, services, durable, cold, from } = self.source;
-        // `strict_if` sets strict mode, in which a doubtful pass counts as a failure.
+        // `strict_if` sets strict mode. A doubtful pass, such as that of a command that never contacted its VMs, then
+        // counts as a failure.
         test = test.strict_if(options.is_strict).services(services);
         // A Compose file and a snapshot bring their own labels, so the default ones only apply without either.
         if let Some(labels) = &self.labels {
@@ -56,7 +57,9 @@ impl TestVms<'_> {
             test = test.from(snapshot);
         }
         test.vm(move |vm| {
+            // A warm start restores a cached snapshot of the VM's first boot, whereas a cold start boots it.
             let vm = machine.apply_to(vm).warm(!cold);
+            // A durable disk loses exactly its unflushed writes in a power cut.
             // The builder takes any call as an explicit request, so `durable(false)` would not mean "no preference".
             if durable { vm.durable(true) } else { vm }
         })
@@ -82,9 +85,12 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
     // function's code and values. The function runs inside pytest, which already has the changed variables. The command
     // is just a bridge: it sends its own environment to pytest over a socket, and waits there for an exit code.
     //
-    // The plugin makes its fleetbox calls with the bridge's environment, so a test's mocked `HOME` or `PATH` must not
-    // get into it. `for_command`, which is what the command's process gets, therefore leaves pytest's changes out. The
-    // library always gets the full `environment`, because it must know the values that the setup sees.
+    // pytest started before the VMs, so only the bridge has the variables that name them and locate this test's socket.
+    // The plugin therefore runs the function's `fleetbox` commands with the environment that the bridge sent. A test's
+    // mocked `HOME` or `PATH` must not reach those commands, so `for_command`, which the bridge gets, leaves pytest's
+    // changes out. It keeps the `--setup-value` pairs, which are no mocks: the plugin uses them to identify the
+    // function's file and arguments. The library always gets the full `environment`, because it must know the values
+    // that the setup sees.
     let is_function = !args.setup_parts.is_empty();
     let for_command =
         if is_function { SetupEnvironment(values.collect()) } else { environment.clone() };
@@ -97,22 +103,23 @@ fn build_setup(args: &SetupOptions, line: &str, options: &ScopeOptions) -> Setup
     let mut setup = Setup::new(&name, line, move |cluster| command.clone().run(cluster))
         // The setup runs outside this process, so the library must be told its test files and its environment.
         .external(test_sources, environment)
-        // If the user states that all inputs are declared or copied, no other change makes the setup run again.
+        // The user can state that the setup reads only the inputs that are declared below or that fleetbox detects,
+        // such as files copied to a guest. No other change then makes the setup run again.
         .inputs_complete(args.setup_inputs_complete)
         .inputs(&args.setup_input)
         .exclude(&args.setup_exclude)
         .env(&args.setup_env)
         .rerun(args.rerun_setup)
         .timeout(args.setup_timeout);
-    // Each value gets a snapshot of its own, and these are kept side by side. That includes the Ansible groups, which
-    // the setup sees in its inventory.
+    // Each combination of values gets a snapshot of its own, and these are kept side by side. The Ansible groups count
+    // as values too, because the setup sees them in its inventory.
     for pair in &args.setup_value {
         setup = setup.value(pair);
     }
     for group in &options.groups {
         setup = setup.value(group);
     }
-    // When a part changes, the setup runs again, and its new snapshot replaces the old one.
+    // Unlike a new value, a changed part makes the old snapshot obsolete: the setup runs again, and replaces it.
     for (name, digest) in args.setup_parts.iter().flatten() {
         setup = setup.part(name, digest);
     }
@@ -130,6 +137,8 @@ struct SetupCommand {
 impl SetupCommand {
     async fn run(self, cluster: Cluster) -> Result<(), FailureText> {
         let is_strict = self.options.is_strict;
+        // The scope gives a host command access to the VMs: variables that describe them, an SSH configuration, and a
+        // socket for the `fleetbox` commands that it runs.
         let scope = CommandScope::open(&cluster, self.options).await?;
 
         // The files and variables that a shell command mentions become inputs of the setup.

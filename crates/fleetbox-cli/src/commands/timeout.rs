@@ -8,7 +8,7 @@ use fleetbox::{ErrorKind, Vm};
 use crate::{Outcome, report};
 
 const SSH_PORT: u16 = 22;
-/// The diagnosis comes from the guest, so its length is limited.
+/// The diagnosis is cut to this length, because it comes from the guest, which can send megabytes.
 const DIAGNOSIS_CHARS_MAX: usize = 40_000;
 
 /// Runs the command, and returns its outcome. If it takes longer than `limit`, this reports the timeout and returns
@@ -25,13 +25,14 @@ pub(super) async fn with_command_timeout(
     }
 
     // Collect the kernel stacks before dropping the command. Dropping ends it, which may wake the very task that hangs.
+    // The futures are boxed because they are large, and `join!` would otherwise store all three in this one.
     let thread_stacks = async { Some(Box::pin(program_stacks(vm, pid_file?)).await) };
     let (thread_stacks, blocked_stacks, ssh_connection) =
         tokio::join!(thread_stacks, Box::pin(blocked_tasks(vm)), Box::pin(vm.connect(SSH_PORT)));
     drop(command);
 
     let mut diagnosis = Vec::new();
-    // The stacks come through the guest agent, which answers even if SSH is blocked. So report a blocked SSH port too.
+    // The stacks come through the guest agent, which works without SSH. So report an unreachable SSH port too.
     if let Err(e) = ssh_connection {
         diagnosis.push(e.report());
     }

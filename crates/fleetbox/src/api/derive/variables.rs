@@ -1,4 +1,5 @@
-//! Parses the `env` lines of a recipe file, which have the syntax of a Dockerfile's `ENV`.
+//! Parses the `env` lines of a recipe file, which have the syntax of a Dockerfile's `ENV`. A *recipe* lists the steps
+//! that derive a new VM image from a base image.
 //!
 //! A value may refer to other variables, as in `PATH=$PATH:/opt/bin`. Only the guest knows the image's own variables,
 //! so such a line becomes an `export` command for the guest's shell. Everything in it except those references is
@@ -15,12 +16,13 @@ pub(super) enum EnvLine<'a> {
     Export(String),
 }
 
-/// Parses the text after the keyword `env`. An error completes a sentence that begins with that keyword.
+/// Parses the text after the keyword `env`. An error's text omits its subject, because the caller puts that keyword
+/// before it, as in "env takes NAME=VALUE".
 pub(super) fn parse(text: &str) -> Result<EnvLine<'_>, String> {
     let (name, value) = split_assignment(text).ok_or("takes NAME=VALUE")?;
 
-    // The line only has several assignments if every word is one, as in `A=1 B=2`. A failed split is no error yet,
-    // because a single value may contain a lone quote, as in `A=it's`.
+    // First split at spaces (`true`). The line only has several assignments if every word is one, as in `A=1 B=2`. A
+    // failed split is no error yet, because a single value may contain a lone quote, as in `A=it's`.
     if let Ok(words) = escaped_words(text, true)
         && words.len() > 1
         && words.iter().all(|word| split_assignment(word).is_some())
@@ -28,7 +30,7 @@ pub(super) fn parse(text: &str) -> Result<EnvLine<'_>, String> {
         return Ok(export(&words));
     }
 
-    // Otherwise the rest of the line is one value, as in `A=two words`.
+    // Otherwise the rest of the line is one value, as in `A=two words`, so it is not split (`false`).
     if value.contains('$') {
         return Ok(export(&escaped_words(text, false)?));
     }

@@ -29,12 +29,14 @@ pub async fn program_stacks(vm: &Vm, pid_file: &str) -> Result<String> {
     stacks(vm, command).await
 }
 
-/// Runs a script that prints stacks, and makes its output safe to show.
+/// Runs a script that prints stacks, and escapes the control characters in its output (`harmless`). Both scripts share
+/// one timeout message, which calls any of these tasks blocked.
 async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
     // The fake backend runs commands on the host, so the script would list the host's tasks.
     if !vm.has_capability(|can| can.guest) {
         return Ok(String::new());
     }
+    // `for_fleetbox` keeps the command out of the list of the test's own commands, and makes its output English.
     command.sudo().prefer_agent().for_fleetbox().output_limit_bytes(STACKS_BYTES_MAX);
     // When a command's own timeout expires, it asks the guest to end the command. That would mean a second wait for a
     // guest that does not answer, so the timeout is applied from outside.
@@ -44,13 +46,15 @@ async fn stacks(vm: &Vm, mut command: Command) -> Result<String> {
     }
 }
 
-/// Describes the state of a guest that has not answered a command, by probing its agent and its SSH port. The agent
-/// only answers if processes still run, whereas a connection only needs the kernel. So the first probe in that order
-/// that succeeds shows how much of the guest is alive.
+/// Describes the state of a guest that has not answered the health check's command to read its log, by probing its
+/// agent and its SSH port. The agent only answers if processes still run, whereas a connection only needs the kernel.
+/// So the first probe in that order that succeeds shows how much of the guest is alive.
 pub(super) async fn explain_silence(vm: &Vm) -> String {
     let has_agent = vm.record().agent == AgentState::Running;
     let mut ping = vm.command("true");
     ping.via(Via::Agent).sudo().for_fleetbox();
+    // `dial` needs no timeout here. The holder, the host process that opens connections to the guest, applies its own
+    // (`GUEST_CONNECT`).
     let (agent_answer, connection) =
         tokio::join!(answer_within(AGENT_TIMEOUT, ping.run()), vm.dial(SSH_PORT));
 
@@ -63,8 +67,7 @@ pub(super) async fn explain_silence(vm: &Vm) -> String {
             .to_owned();
     };
 
-    // The holder, the host process that opens connections to the guest, has diagnosed the failed connection, and its
-    // result is in the error.
+    // The holder has diagnosed the failed connection, and its result is in the error.
     let cause = error.hint_text().unwrap_or(error.message());
     if has_agent {
         format!(

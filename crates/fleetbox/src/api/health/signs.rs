@@ -1,7 +1,11 @@
 //! Recognizes a problem, such as an oops or a failed unit, by the wording of a single log line. Nothing here does I/O.
 //!
-//! A *signature* is a list of texts that a line must all contain. The health check applies the same table of signatures
-//! to the console, the kernel log and the journal.
+//! A *signature* (the "sign" of this file's name) is a list of texts that a line must all contain. It identifies an
+//! `Ailment`, which is a kind of problem. The health check applies the same table of signatures to the console, the
+//! kernel log and the journal.
+//!
+//! The caller attaches the call trace that follows a line to that line's problem. A user can *allow* an expected
+//! problem with an `allow_health` pattern, so that it fails no test.
 
 use std::sync::LazyLock;
 
@@ -66,7 +70,8 @@ const SIGNATURES: &[(Ailment, &[&str])] = &[
     (Ailment::Bug, &["WARNING: held lock freed!"]),
     (Ailment::Bug, &["WARNING: lock held when returning to user space!"]),
     (Ailment::Bug, &["INFO: trying to register non-static key"]),
-    // These have no call trace of their own, so the console would not show that they are reports.
+    // `KernelReport` is the catch-all kind. The caller finds most such reports without a signature, by their call trace
+    // or their log level. These have no trace, and the console shows no levels, so only their wording reveals them.
     (Ailment::KernelReport, &["unregister_netdevice: waiting for "]),
     (Ailment::KernelReport, &["VFS: Busy inodes after unmount"]),
     (Ailment::KernelReport, &["huh, entered softirq "]),
@@ -120,7 +125,8 @@ const MULTI_LINE_BUGS: [&str; 17] = [
 ];
 
 /// Matches the failure of a maintenance unit such as `apt-daily`. These run on their own schedule and often need the
-/// internet, so their failures are ignored.
+/// internet, so their failures are ignored. `upkeep::UNITS` matches their names. The pattern is constant, so the tests
+/// below would panic if it were invalid.
 static MAINTENANCE_UNIT_FAILED: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(&format!("^{}[.](service|timer): Failed with result '", upkeep::UNITS))
         .expect("a test uses the pattern")
@@ -176,9 +182,9 @@ pub(super) fn is_ambiguous(message: &str) -> bool {
     matching.all(|(_, parts)| COMMON_WORDS.contains(&parts[0]) && !start.starts_with(parts[0]))
 }
 
-/// Whether a problem may consist of only this line, without a call trace. That is possible for a report of an unknown
-/// kind, and for a message in which a driver uses the word `BUG: ` itself. If the user allows such a line, a later
-/// trace may belong to another problem, and must not be allowed along with it.
+/// Whether a problem may consist of only this line, without a call trace. That is possible for the catch-all
+/// `KernelReport`, and for a message in which a driver uses the word `BUG: ` itself. If the user allows such a line, a
+/// later trace may belong to another problem, and must not be allowed along with it.
 pub(super) fn may_be_one_line(ailment: Ailment, message: &str) -> bool {
     if ailment == Ailment::KernelReport {
         return true;

@@ -3,6 +3,9 @@
 //!
 //! A *setup* prepares the VMs of a test. Its result is cached as a snapshot, and reused while its *inputs*, the host
 //! files and variables that it depends on, are unchanged.
+//!
+//! The user can *declare* inputs. Other reads are *reported* while the setup runs: by each copy to a guest, by the
+//! CLI's analysis of a shell command, and by a tracker that the CLI injects into Python programs.
 
 use super::environment::SetupEnvironment;
 use super::exclusions::InputExclusions;
@@ -15,7 +18,8 @@ pub(in crate::api) struct InputRules {
     pub exclusions: InputExclusions,
     /// The variables that the setup runs with.
     pub environment: SetupEnvironment,
-    /// Scans a whole project, for a setup that may read files without reporting them.
+    /// This test's means of scanning *projects*. A project is every file in a repository that git does not ignore. It
+    /// becomes an input as a whole if the setup runs a program, such as `make`, whose reads are not reported.
     pub projects: ProjectView,
     /// The user has stated that the setup reads only what is declared or reported (`setup_inputs_complete`).
     pub are_inputs_complete: bool,

@@ -22,7 +22,8 @@ const SSHD_RESTART_GRACE: Duration = Duration::from_secs(10);
 impl Vm {
     /// Runs a command over a new SSH connection, and retries for a few seconds if sshd may only be restarting.
     pub(crate) async fn try_new_login(&self) -> Result<()> {
-        // The fake backend has no guest whose logins a setup could break.
+        // `guest` means that the backend boots a real operating system. The fake backend does not, so it has no logins
+        // that a setup could break.
         if !self.has_capability(|can| can.guest) {
             return Ok(());
         }
@@ -32,7 +33,8 @@ impl Vm {
         // Whether the test's own commands use SSH, and so cannot run at all without a login.
         let needs_login = self.session().via() == Via::Ssh;
         loop {
-            // An independent handle has a session of its own, so it cannot reuse this handle's connection.
+            // `found` creates another handle to the same VM. That has a session of its own, so it cannot reuse this
+            // handle's connection.
             let fresh = Self::found(self.engine(), self.record().clone())?.via(Via::Ssh);
             let outcome = fresh.command("true").timeout(COMMAND_TIMEOUT).run().await;
             let Err(error) = outcome else { return Ok(()) };
@@ -51,6 +53,6 @@ fn is_worth_retrying(error: &Error, needs_login: bool) -> bool {
         return false;
     }
     // A VM that is used through the guest agent, which runs commands without SSH, may have locked SSH out on purpose.
-    // It is only worth the delay if the agent has seen that sshd was restarting.
+    // For such a VM, a retry is only worth the delay if the error's diagnosis says that sshd was restarting.
     needs_login || lockout::was_restart(error)
 }

@@ -1,6 +1,8 @@
 //! The `fleetbox doctor` checks for macOS: the hypervisor and Virtualization.framework.
 //!
-//! Checking the framework signs a copy of this executable as the VMM. That copy is the only thing left behind.
+//! With the framework (the `vz` backend), fleetbox itself is the VMM, the process that runs a VM. macOS only lets an
+//! executable use the framework if it is signed with an entitlement for that. So checking the framework signs a copy of
+//! this executable, which is the only thing left behind.
 
 use super::failed_check;
 use crate::base::error::Result;
@@ -12,11 +14,13 @@ use crate::sys::hypervisor;
 use crate::sys::system::virtualization;
 
 /// This is only advice, because macOS has no call that tells whether the Local Network permission was granted.
+/// The *holder* is the background process that runs a cluster's VMs and network.
 const NETWORK: &str = "guest traffic uses a switch in the holder; only --host-routable needs the Local Network \
     permission, which you can grant to your terminal in System Settings, Privacy & Security";
 
-/// `Limited` is the verdict if a check fails: VMs can still run, with QEMU or under emulation. The first two checks
-/// only inform, and never fail. The unused arguments in this file are for the Linux functions of the same names.
+/// `Check::of` gives the verdict `Good` for `Ok`, and only uses `Limited` for an error: VMs can then still run, with
+/// QEMU or under emulation. The first two checks only inform, and never fail. The unused arguments in this file are for
+/// the Linux functions of the same names.
 pub(super) async fn checks(paths: &Paths, _probe: Option<&super::Probe>) -> [Check; 4] {
     let release = virtualization::mac().map_or(0, |mac| mac.release);
     [
@@ -37,6 +41,8 @@ fn hardware_virtualization() -> Result<String> {
         .map_err(|reason| failed_check(format!("{reason}; guests are emulated"), reason.hint()))
 }
 
+/// `vz::vmm` provides the VMM as it does for a real start: it signs the copy unless one exists, and tests the copy by
+/// starting it and waiting for its first message. If `FLEETBOX_HELPER` names a VMM, that one is tested instead.
 async fn framework(paths: &Paths) -> Result<String> {
     let (vmm, _) = vz::vmm(&paths.open()?, Arch::host()).await?;
     Ok(format!("{} starts and has the Virtualization.framework entitlement", vmm.display()))

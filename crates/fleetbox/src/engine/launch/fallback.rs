@@ -1,5 +1,8 @@
 //! Decides when a start may fall back to emulation or to another backend. A fallback may change how fast a test runs,
 //! but never what it tests.
+//!
+//! A request allows `Any` fallback, only an `Accelerated` one (another backend, but no emulation), or `Never` one. A
+//! `Choice` is the backend that was selected for the start.
 
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind, Result};
@@ -10,7 +13,8 @@ use crate::model::spec::{Arch, VmSpec};
 
 /// Fails if the guest would be emulated although the caller requires hardware virtualization.
 ///
-/// The error's kind must not be one for which tests are skipped.
+/// The error's kind is `Unsupported`, which fails a test. It must not be `HostUnsupported`, `BackendUnavailable` or
+/// `Offline`, because a test may be skipped for those.
 pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) -> Result<()> {
     // Only QEMU can emulate.
     if request.fallback == Fallback::Any || backend != Backend::Qemu {
@@ -18,6 +22,7 @@ pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) 
     }
     let (Accel::Tcg, why) = select::accel(arch) else { return Ok(()) };
     let message = "hardware virtualization is required, but the guest would be emulated";
+    // `select::accel` words its reason for a start that goes ahead. This one does not, so the ending is cut off below.
     let why = why.unwrap_or_default();
     Err(Error::new(ErrorKind::Unsupported, message)
         .because(why.trim_end_matches("; the guest is emulated"))
@@ -27,6 +32,7 @@ pub(super) fn check_accel(request: &StartRequest, backend: Backend, arch: Arch) 
 /// Rejects a backend choice that the request forbids, and clears its fallback backend if the request allows none.
 pub(super) fn restrict(mut choice: Choice, request: &StartRequest, arch: Arch) -> Result<Choice> {
     check_accel(request, choice.backend, arch)?;
+    // This only means that no fallback is allowed. It is not a test's strict mode, in which warnings are errors.
     let is_strict = request.fallback == Fallback::Never;
     // A choice has a note if it is already a fallback. The note says why the best option is unusable.
     if is_strict && let Some(why) = &choice.note {

@@ -1,5 +1,5 @@
-//! Lets `fleetbox doctor` test a holder and VMMs on this host. They run as in a real start, but without a guest, and in
-//! a temporary directory so that nothing is left behind.
+//! Lets `fleetbox doctor` test a holder and VMMs on this host. They run as in a real start, but the VM has no
+//! operating system, and its files are in a temporary directory so that nothing is left behind.
 //!
 //! The *holder* is the process that runs a cluster's network and VMMs. It stays alive while a connection, or *hold*, is
 //! open.
@@ -23,10 +23,12 @@ use crate::store::paths::{ClusterPaths, Paths};
 use crate::store::whole::{make_private_dir, write_atomic};
 
 const MEMORY_MIB: u32 = 128;
-/// The content of the VM's image and seed.
+/// The content of the VM's image and of its *seed*, the drive from which cloud-init would configure a guest.
 const SECTOR: [u8; 512] = [0; 512];
 
 /// A dedicated holder in a temporary cluster directory.
+///
+/// Both `end` and a drop make the holder exit, but neither waits for that before it removes the directory.
 pub(crate) struct Probe {
     paths: Paths,
     cluster: ClusterPaths,
@@ -45,6 +47,7 @@ impl Probe {
             .tempdir_in(paths.root())
             .map_err(|e| Error::io("create a directory in", paths.root(), e))?;
         let cluster = ClusterPaths::at(dir.path().to_owned());
+        // No caller asks for a kind of network here (`None`), but `FLEETBOX_NETWORK` may name one.
         let network = named_kind(None)?.unwrap_or_else(best_kind);
         let hold = spawn::holder(&cluster, network).await?;
         let client = Client::new(cluster.socket());
@@ -55,6 +58,7 @@ impl Probe {
     /// Starts the chosen VMM in its sandbox with an idle VM, and then kills it.
     pub(crate) async fn vmm(&self, choice: Choice) -> Result<()> {
         let spec = VmSpec { cpus: 1, memory_mib: MEMORY_MIB, disk_gib: 1, ..VmSpec::default() };
+        // `described` makes a record for a VM that does not exist, with placeholders for its name, image and keys.
         let mut record = VmRecord::described(&spec, choice.backend)?;
         record.name = Name::new(&choice.backend.to_string())?;
         let member = self.cluster.member(&record.name);
@@ -71,10 +75,13 @@ impl Probe {
             write_atomic(&kernel, &kernel::idle(spec.arch))?;
             boot = Boot::Kernel { kernel, initrd: None, cmdline: String::new() };
         }
+        // A plain start has no device servers, such as a TPM, and is not retried under emulation.
         let start = PlannedStart::plain(Choice { network: self.network, ..choice }, boot);
         let state_dir = self.paths.root().to_owned();
         // `keeps_kernel` stops the holder from searching the dummy disk for a newer kernel.
         let plan = BootPlan { state_dir, keeps_kernel: true, ..start.plan(&record, &member)? };
+        // The probe's own hold only keeps the holder alive. The VM needs a hold in its name, or the holder would kill
+        // it as unused as soon as it has booted.
         let _hold = self.client.hold(Some(&record.name)).await?;
         self.client.boot(plan).await?;
         self.client.act(&record.name, MemberAction::POWER_CUT).await

@@ -10,6 +10,8 @@
 //! 2    the only refcount block, which marks these clusters as used
 //! 3…   the L1 table, the top level of the map from guest offsets to clusters; all zeros, since nothing is mapped
 //! ```
+//!
+//! `write_atomic` writes each new file under a temporary name and renames it, so a partial disk is never visible.
 
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
@@ -45,7 +47,8 @@ const REFCOUNT_BLOCK_OFFSET: u64 = 2 * CLUSTER_BYTES;
 const FIXED_CLUSTERS: u64 = 3;
 
 /// Writes an empty root disk for the VM at `path`. It is backed by the VM's topmost layer, or by its image if it has no
-/// layers. A VM without an image, as on the fake backend, gets no disk.
+/// layers. *Layers* are read-only overlays in the same directory, which lie between the image and this disk. A VM
+/// without an image, as on the fake backend, gets no disk.
 pub(crate) fn create_for(record: &VmRecord, path: &Path) -> Result<()> {
     if record.image_path.as_os_str().is_empty() {
         return Ok(());
@@ -94,6 +97,7 @@ pub(crate) fn create_overlay_on_layer(path: &Path, layer: &str, size_bytes: u64)
 /// Writes an empty qcow2 file whose header names no backing file. It is either a blank disk, or an overlay whose
 /// backing file is passed to the VMM separately.
 pub(crate) fn create_empty(path: &Path, size_bytes: u64) -> Result<()> {
+    // `render` always writes a backing format, but that has no effect without a backing file's name.
     write_atomic(path, &render(b"", "raw", size_bytes))
 }
 

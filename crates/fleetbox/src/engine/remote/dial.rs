@@ -33,7 +33,8 @@ impl HostLink {
     /// Connects, and first provides an engine if the host has none. Over SSH, that means installing the binary, and for
     /// a pod it may mean replacing the pod. A shell line is the user's own command, so fleetbox cannot repair it.
     ///
-    /// The `_busy` guards keep a host pool from taking such a repair for a silent host.
+    /// A caller with several hosts to choose from gives up on one that stays silent. The `_busy` guards tell it that a
+    /// repair is under way, so that it keeps waiting.
     pub(super) async fn connect(
         &self,
         hello: SessionHello,
@@ -44,8 +45,9 @@ impl HostLink {
         match &self.route {
             HostRoute::Shell(_) => dial().await,
             HostRoute::Ssh(route) => {
-                // Of the local callers that contact a new host together, one goes first and installs the binary. The
-                // lock is in the state directory. If that is unusable, this caller just does not take turns.
+                // Of the local callers that contact a new host together, one goes first and installs the binary,
+                // and `_lead` is its lock. The lock is in the state directory. If that is unusable, this caller just
+                // does not take turns.
                 let _lead = route.first_contact(&self.activity).await;
                 let dial = || async {
                     let transport = dial().await?;
@@ -56,6 +58,7 @@ impl HostLink {
                 // machine behind the same name, so there is a second round.
                 for _ in 0..2 {
                     let began = SystemTime::now();
+                    // A busy sshd drops connections before the login (`MaxStartups`). `retry_dropped` repeats those.
                     let error = match route.retry_dropped(dial).await {
                         Err(error) => error,
                         connected => return connected,
@@ -84,6 +87,8 @@ impl HostLink {
     /// its SSH connection must not be shared.
     async fn dial(&self, hello: SessionHello, after_stall: bool) -> Result<GreetedTransport> {
         let command = self.route.command(after_stall).await?;
+        // `attend` starts the command and runs the closure on it. If the login prompts, as for a passphrase, it starts
+        // both again once the terminal is free, so that logins to several hosts prompt one at a time.
         terminal::attend(&command, &self.activity, |mut child, mut pipes| async move {
             if let Err(error) = greeting::offer(&mut pipes, self.route.greeting()).await {
                 drop(pipes);
@@ -110,7 +115,7 @@ impl HostLink {
             let carried = stream.carry(transport.pipes, hello, || outage = None).await;
             let Err(loss) = carried else {
                 // One side has ended the stream on purpose. If that is the reply to an attempt to resume, the session
-                // is gone.
+                // is gone, and with it the *bound* VMs, which only ran for as long as this process held them.
                 let why = "the engine has exited, and the VMs bound to this process have stopped";
                 return outage.map_or(Ok(()), |outage| Err(outage.cause.because(why)));
             };
@@ -142,7 +147,7 @@ impl HostLink {
         }
     }
 
-    /// Gives the error back if another transport could help, and fails otherwise.
+    /// Returns `Ok(error)` if another transport could help, and `Err` if the caller must give up.
     async fn check_resumable(&self, error: Error) -> Result<Error> {
         // kubectl fails alike for a network outage and for a pod that has ended, but only the first is worth waiting
         // for.

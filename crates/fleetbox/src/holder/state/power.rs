@@ -1,6 +1,7 @@
-//! Stops, kills, resets, pauses and resumes members, and sets their memory balloons.
+//! Stops, kills, resets, pauses and resumes *members*, the VMs of a cluster, and sets their memory balloons.
 //!
 //! The backend performs each operation. This file orders them, tracks whether a VM is paused, and records the events.
+//! Throughout, `vm` is a member's name, and `machine` is the handle to the VMM process that currently runs it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,6 +68,8 @@ impl HolderState {
         run: &Arc<tokio::sync::Mutex<()>>,
         stopped: Option<&Arc<dyn BackendVm>>,
     ) -> Option<Arc<dyn BackendVm>> {
+        // This channel carries the counts that keep this process alive. It also wakes its receivers whenever a boot
+        // finishes or a member ends, which is all that matters here.
         let mut phase_changes = self.keep_alive.subscribe();
         loop {
             match self.lock().members.get(vm) {
@@ -177,6 +180,7 @@ impl HolderState {
         {
             member.paused = paused;
         }
+        // The lookup fails unless the member is still running.
         self.machine(vm).map(drop)
     }
 

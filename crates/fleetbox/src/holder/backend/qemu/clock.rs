@@ -2,8 +2,9 @@
 //!
 //! A snapshot's device state is written by a second QEMU, which has received the VM but never run it (see `save`). When
 //! QEMU writes the state, it reads the guest's clock from KVM again, unless the VM ran and was stopped
-//! (`kvmclock_pre_save` in its source). In that second QEMU, KVM was never given the guest's clock, and returns its own
-//! age instead. A guest restored from such a state would see time stand still until KVM's clock reaches the old value.
+//! (`kvmclock_pre_save` in its source). In that second QEMU, KVM was never given the guest's clock, and instead returns
+//! the time since that QEMU created its VM. A guest restored from such a state would see time stand still until KVM's
+//! clock reaches the old value.
 //!
 //! The fix is to clear the flag that marks the saved clock as reliable. QEMU then computes the clock from the guest's
 //! memory and the CPU's time stamp counter, which were both saved correctly. The rest of the state is not parsed. The
@@ -42,6 +43,7 @@ pub(super) fn mark_unreliable(state_file: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    /// Returns the state as it is after the patch.
     fn taken(state: &[u8]) -> Vec<u8> {
         let dir = tempfile::tempdir().unwrap();
         let device = dir.path().join("device");

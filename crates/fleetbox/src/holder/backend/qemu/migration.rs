@@ -1,6 +1,8 @@
 //! Drives QEMU's migration and backup commands over QMP, and waits for their results (QEMU's `docs/devel/migration`).
 //!
-//! `save` combines these operations into a snapshot:
+//! A snapshot keeps the guest's memory in a plain file, which restored VMs map and share instead of reading it all. A
+//! running VM's memory is not in such a file, so the VM is migrated to a second QEMU whose memory is that file. `save`
+//! combines these operations into a snapshot:
 //!
 //! - `Migration` copies a running VM from one QEMU, the *source*, to another, the *receiver*.
 //! - `save_device` and `restore` migrate to and from a file. They only transfer the *device state*, which is everything
@@ -52,7 +54,7 @@ const COPY_ID: &str = "copy";
 const COPY_FDSET_ID: u32 = 1;
 
 /// How eagerly a migration proceeds. `Early` and `Held` let `early_copy` transfer most of the memory before the guest
-/// is ready to be saved. QEMU has no way to keep a migration open, so they only delay its end.
+/// is ready to be saved. QEMU has no way to keep a migration open, so these two paces only delay its end.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pace {
     /// Copy at full speed, and finish as soon as the guest's pause would be short.
@@ -110,8 +112,8 @@ impl<'a> Migration<'a> {
         set_capability(source, IGNORE_SHARED_MEMORY, false).await?;
         let mut migration = Self { source, source_events, receiver, receiver_events, relay_result };
         migration.set_pace(pace).await?;
-        // Under HVF, macOS's hypervisor, QEMU cannot track which pages a running guest writes. It aborts up to version
-        // 11.0.0, and later versions miss parts of pages (`hvf_handle_exception`). So the guest is paused first.
+        // Under HVF, macOS's hypervisor, QEMU cannot track which pages a running guest writes. QEMU 11.0.0 and older
+        // crash, and later versions miss parts of pages (`hvf_handle_exception`). So the guest is paused first.
         if accel == Accel::Hvf {
             source.execute("stop").await?;
         }
@@ -230,7 +232,7 @@ pub(super) async fn restore(qmp: &Qmp, state_file: &Path) -> io::Result<()> {
     with_timeout(DEVICE_STATE_TIMEOUT, wait_for_completion(qmp, &mut events, &mut None)).await
 }
 
-/// Runs [`transfer`] on a new socket pair, and returns this process's end.
+/// Starts a migration on a new socket pair with [`transfer`], and returns this process's end.
 ///
 /// Even a migration to or from a file goes through a socket. QEMU 11 refuses a file's descriptor, and QEMU 7.2 has no
 /// other way to use a file.
@@ -327,7 +329,8 @@ pub(super) async fn begin_disk_copy(qmp: &Qmp, node: &str, target: &Path) -> io:
     started
 }
 
-/// Waits until the disk copy has ended, and then closes its target. `events` must be older than the copy.
+/// Waits until the disk copy has ended, and then closes its target. The caller must subscribe to `events` before it
+/// starts the copy, or the event for the copy's end could be missed.
 pub(super) async fn finish_disk_copy(
     qmp: &Qmp,
     events: &mut broadcast::Receiver<QmpEvent>,

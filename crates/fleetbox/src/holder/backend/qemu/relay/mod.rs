@@ -7,7 +7,7 @@
 //! The stream consists of *parts*, such as sections and their footers. A RAM section contains a *record* for each page
 //! that it sends, and a page is sent again whenever the guest has changed it. Each page belongs to a *RAM block*, which
 //! is either main memory or something small like a ROM. This file parses the stream, and `memory_file` writes the
-//! pages.
+//! pages. To *forward* bytes is to read them and queue them for the receiver; only `flush` sends them.
 //!
 //! The format is defined in QEMU's `migration/savevm.c` and `migration/ram.c`, and no optional capabilities are
 //! supported. From the first unknown part or record on, the stream passes unchanged, so a new format only makes a save
@@ -29,6 +29,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 // The first byte of each part of the stream.
 const SECTION_START: u8 = 0x01;
+/// QEMU's name for the continuation of a section. It is only one kind of what this file calls a part.
 const SECTION_PART: u8 = 0x02;
 const SECTION_END: u8 = 0x03;
 const CONFIGURATION: u8 = 0x07;
@@ -96,6 +97,7 @@ impl<R: Read, W: Write> StreamRelay<'_, R, W> {
     fn relay_part(&mut self) -> io::Result<bool> {
         match self.forward_array()? {
             [CONFIGURATION] => {
+                // The length of the machine type's name comes first, and then the name.
                 let name_bytes = u32::from_be_bytes(self.forward_array()?);
                 let Ok(name_bytes) = u8::try_from(name_bytes) else { return Ok(false) };
                 self.forward(name_bytes.into())?;
