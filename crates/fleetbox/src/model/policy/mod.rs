@@ -157,12 +157,11 @@ impl MemberEgressRules {
             return false;
         }
         match &self.egress {
-            CheckedEgress::Allow => true,
             CheckedEgress::Deny => false,
             CheckedEgress::Only(allowed) if is_public(name) && is_private(to) => {
                 allowed.iter().any(|destination| destination.includes_address(to))
             }
-            CheckedEgress::Only(_) => true,
+            CheckedEgress::Allow | CheckedEgress::Only(_) => true,
         }
     }
 }
