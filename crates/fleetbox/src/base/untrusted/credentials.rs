@@ -35,12 +35,8 @@ pub(crate) fn without_credentials(text: &str) -> Cow<'_, str> {
         }
 
         // A query parameter may contain another URL, with credentials of its own. Stop before its `://`, so that the
-        // next iteration handles it. Because of `max`, a `://` that directly follows the host does not count as the
-        // start of another URL.
-        let end = match url.find("://") {
-            Some(nested_url) => nested_url.max(host_end),
-            None => url.len(),
-        };
+        // next iteration handles it.
+        let end = url.find("://").unwrap_or(url.len());
         push_hiding_secret_parameters(&mut out, &url[host_begin..end]);
         rest = &after_scheme[end..];
     }
@@ -99,6 +95,7 @@ mod tests {
                 "x?Sig=q \"https://h?X-Amz-Signature=***&b\"",
             ),
             ("https://h/?to=http://u:p@i/", "https://h/?to=http://***@i/"),
+            ("http://http://me:word@h/", "http://http://***@h/"),
             ("https://u:p@", "https://***@"),
             ("://", "://"),
             ("http://ä:ö@ü/ß?kéy=é", "http://***@ü/ß?kéy=é"),
