@@ -159,27 +159,61 @@ pub(crate) fn shell_word(word: &std::ffi::OsStr) -> String {
     }
 }
 
-/// Returns this process's command line, for the report of a failed test. The values of `--env` are masked, because they
-/// are often secrets. `--error-file=PATH` is left out, because the Python package adds it to each call, with a
-/// temporary file.
+/// Returns this process's command line, for the report of a failed test. Passwords and the values of variables are
+/// masked. `--error-file=PATH` is left out, because the Python package adds it to each call, with a temporary file.
 pub(crate) fn own_command_line() -> String {
-    let mut shown = vec!["fleetbox".to_owned()];
-    let mut follows_env_flag = false;
-    for word in std::env::args_os().skip(1) {
-        let text = word.to_string_lossy();
-        // `KEY=VALUE` is either the word after the flag, or attached to it as in `--env=KEY=VALUE` and `-eKEY=VALUE`.
-        let attached = text.strip_prefix("--env=").or(text.strip_prefix("-e"));
-        let assignment = if follows_env_flag { Some(&*text) } else { attached };
+    masked_command_line(std::env::args_os().skip(1))
+}
 
-        if let Some(assignment) = assignment
-            && let Some((_, value)) = assignment.split_once('=')
-        {
-            let before_value = &text[..text.len() - value.len()];
-            shown.push(format!("{before_value}***"));
+fn masked_command_line(words: impl Iterator<Item = std::ffi::OsString>) -> String {
+    let mut shown = vec!["fleetbox".to_owned()];
+    let mut previous = String::new();
+    for word in words {
+        let text = word.to_string_lossy();
+        if let Some(secret) = secret_at_end(&previous, &text) {
+            shown.push(format!("{}***", &text[..text.len() - secret.len()]));
         } else if !text.starts_with("--error-file=") {
             shown.push(shell_word(&word));
         }
-        follows_env_flag = text == "-e" || text == "--env";
+        previous = text.into_owned();
     }
     shown.join(" ")
+}
+
+/// The part of a command line's word that may be a secret, given the word before it.
+fn secret_at_end<'a>(previous: &str, word: &'a str) -> Option<&'a str> {
+    // An option's argument is either the next word, or attached as in `--env=KEY=VALUE` and `-eKEY=VALUE`.
+    let argument_of = |option: &str| {
+        if previous == option {
+            return Some(word);
+        }
+        let attached = word.strip_prefix(option)?;
+        if option.starts_with("--") { attached.strip_prefix('=') } else { Some(attached) }
+    };
+    if let Some(password) = argument_of("--console-login") {
+        return Some(password);
+    }
+    let assignment = ["--env", "--container-env", "-e"].into_iter().find_map(argument_of)?;
+    assignment.split_once('=').map(|(_, value)| value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_shows_no_secret_option_in_any_spelling() {
+        for (typed, shown) in [
+            ("-e A=x -eB=x --env C=x=y --env=D=x", "-e A=*** -eB=*** --env C=*** --env=D=***"),
+            (
+                "--container-env A=x --container-env=B=x",
+                "--container-env A=*** --container-env=B=***",
+            ),
+            ("--console-login x=y --console-login=x", "--console-login *** --console-login=***"),
+            ("--env TOKEN --setup-value a=b --error-file=/tmp/e", "--env TOKEN --setup-value a=b"),
+        ] {
+            let words = typed.split(' ').map(Into::into);
+            assert_eq!(masked_command_line(words), format!("fleetbox {shown}"));
+        }
+    }
 }
