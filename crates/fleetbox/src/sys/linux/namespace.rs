@@ -133,7 +133,15 @@ fn probe_in_child() -> bool {
     if pid == 0 {
         process::exit_now(i32::from(try_namespaces(&writes).is_err()));
     }
+    has_child_succeeded(pid)
+}
 
+/// Waits for the child, given what `fork` has returned.
+fn has_child_succeeded(pid: libc::pid_t) -> bool {
+    // A failed fork returns -1, which `waitpid` would take to mean any child.
+    if pid < 0 {
+        return false;
+    }
     let Some(child) = Pid::from_raw(pid) else { return false };
     let waited = rustix::process::waitpid(Some(child), rustix::process::WaitOptions::empty());
     matches!(waited, Ok(Some((_, status))) if status.exit_status() == Some(0))
@@ -167,4 +175,12 @@ pub(crate) fn enter_network() -> io::Result<()> {
 pub(crate) fn join_network(namespace: impl std::os::fd::AsFd) -> io::Result<()> {
     let kind = rustix::thread::LinkNameSpaceType::Network;
     Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(kind))?)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_failed_fork_is_not_waited_for() {
+        assert!(!super::has_child_succeeded(-1));
+    }
 }
