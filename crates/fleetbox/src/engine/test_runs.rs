@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::answer::MemoGuard;
 use super::{Engine, snapshot};
 use crate::base::backoff::Backoff;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::progress::{Progress, ProgressSink};
 use crate::model::check::Requirement;
 use crate::model::record::VmId;
@@ -117,11 +117,11 @@ pub(super) fn remove_old_setups(paths: &Paths) -> Result<()> {
         // If the lock is taken, a test is running this setup right now.
         let Some(_lock) = lock::try_lock(&turn)? else { continue };
 
-        // A conflict means that a VM is still running from the snapshot.
-        if let Err(e) = snapshot::remove(&saved)
-            && e.kind() != ErrorKind::Conflict
-        {
-            return Err(e);
+        snapshot::remove_unless_in_use(&saved)?;
+        // A remaining snapshot needs the manifest, either to be reused or to expire later.
+        let remaining = optional::subdirectories(&paths.snapshots())?;
+        if remaining.iter().any(|other| other.starts_with(family)) {
+            continue;
         }
         for path in [&inputs, &failure, &turn] {
             optional::remove_file(path)?;
@@ -149,4 +149,44 @@ pub(super) async fn stand_still(
         backoff.pause().await;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::model::spec::Name;
+
+    #[test]
+    fn a_manifest_stays_until_the_last_snapshot_of_its_family_has_expired() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::at(root.path()).unwrap();
+        let manifest = setup_file(&paths, "setup-a-", SetupFile::Inputs);
+        fs::create_dir_all(paths.setups()).unwrap();
+        fs::write(&manifest, "{}").unwrap();
+        let save = |name: &str, unused: Duration| {
+            let saved = SnapshotPaths::at(paths.snapshots().join(name));
+            let memory = saved.member(&Name::new("vm").unwrap()).memory();
+            fs::create_dir_all(memory.parent().unwrap()).unwrap();
+            fs::write(&memory, "").unwrap();
+            File::create(saved.used()).unwrap().set_modified(SystemTime::now() - unused).unwrap();
+            memory
+        };
+
+        let old = save("setup-a-old", 2 * expiry::UNUSED_LIMIT);
+        let running_vm = lock::share(&old).unwrap();
+        remove_old_setups(&paths).unwrap();
+        assert!(old.exists() && manifest.exists());
+
+        drop(running_vm);
+        let current = save("setup-a-new", Duration::ZERO);
+        remove_old_setups(&paths).unwrap();
+        assert!(!old.exists() && current.exists() && manifest.exists());
+
+        save("setup-a-new", 2 * expiry::UNUSED_LIMIT);
+        remove_old_setups(&paths).unwrap();
+        assert!(!current.exists() && !manifest.exists());
+    }
 }

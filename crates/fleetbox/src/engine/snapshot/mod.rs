@@ -185,7 +185,7 @@ fn in_use_error(name: &str) -> Error {
 }
 
 /// Like [`remove`], but returns `false` instead of failing if the snapshot is in use.
-fn remove_unless_in_use(paths: &SnapshotPaths) -> Result<bool> {
+pub(super) fn remove_unless_in_use(paths: &SnapshotPaths) -> Result<bool> {
     match remove(paths) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == ErrorKind::Conflict => Ok(false),
