@@ -4,8 +4,10 @@
 //! of a VM configuration. Their names are generated IDs. A snapshot of either kind is *unusable* if it is stored but
 //! cannot be restored. It can then only be listed and deleted.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
+use fleetbox::__private::new_error;
 use fleetbox::{Cluster, Error, ErrorKind, Progress, Snapshot, Unusable, UnusableKind};
 use serde::Serialize;
 
@@ -207,15 +209,21 @@ async fn remove_one(name: &str) -> Result<(), Error> {
         let is_abbreviation = name.len() >= ID_PREFIX_MIN && candidate.starts_with(name);
         candidate == name || (is_golden && is_abbreviation)
     };
-    for unusable in list_unusable(&KINDS)? {
-        if is_match(&unusable.name, unusable.kind == UnusableKind::Golden) {
-            return unusable.remove().await;
-        }
+    let mut unusable = list_unusable(&KINDS)?;
+    unusable.retain(|found| is_match(&found.name, found.kind == UnusableKind::Golden));
+    let mut usable: Vec<_> = fleetbox::snapshots()?.into_iter().flatten().collect();
+    usable.retain(|found| is_match(found.name(), found.is_golden()));
+
+    let mut matches: BTreeSet<&str> = usable.iter().map(Snapshot::name).collect();
+    matches.extend(unusable.iter().map(|found| found.name.as_str()));
+    if matches.len() > 1 && !matches.contains(name) {
+        let ids = Vec::from_iter(matches).join(", ");
+        let message = format!("several golden snapshots begin with {name}: {ids}");
+        return Err(new_error(ErrorKind::Conflict, message, Some("use a longer part of the ID")));
     }
-    for snapshot in fleetbox::snapshots()?.into_iter().flatten() {
-        if is_match(snapshot.name(), snapshot.is_golden()) {
-            return snapshot.remove();
-        }
+
+    if let Some(found) = unusable.into_iter().next() {
+        return found.remove().await;
     }
-    Err(lookup_error)
+    usable.into_iter().next().ok_or(lookup_error)?.remove()
 }

@@ -249,6 +249,18 @@ fn whoever_is_killed_while_it_is_made_leaves_none_or_a_whole_one() {
 }
 
 #[test]
+fn an_ambiguous_id_deletes_nothing() {
+    let home = Home::new();
+    ran(&mut warm(&home)).ok();
+    let key = golden(&home);
+    let twin = dir(&home).with_file_name(format!("{}{}", &key[..4], "0".repeat(28)));
+    std::fs::create_dir(&twin).unwrap();
+    std::fs::write(twin.join("snapshot.json"), "{").unwrap();
+    home.run(["snapshot", "rm", &key[..4]]).refused(1, &["several", &key]);
+    assert_eq!(snapshots(&home).len(), 2);
+}
+
+#[test]
 fn a_budget_is_kept_but_not_with_what_is_used() {
     let home = Home::new();
     let within = |budget: &str, words: &[&str]| {
