@@ -183,7 +183,7 @@ pub mod __private {
         InputExtent, InputPath, InputRecorder, SetupEnvironment, SetupInput, SetupRead,
         TestSources, note_test_run,
     };
-    pub use crate::api::setup_cache::setup_inputs;
+    pub use crate::api::setup_cache::{setup_inputs, setup_snapshot_prefix};
     pub use crate::api::vm::builder::fallback::without_fallback;
     pub use crate::api::vm::console_from;
     pub use crate::api::vm::copy::{copy_in, copy_out};

@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 
-use fleetbox::__private::{SetupInput, label_of, new_error, setup_inputs};
+use fleetbox::__private::{SetupInput, label_of, new_error, setup_inputs, setup_snapshot_prefix};
 use fleetbox::{ErrorKind, harmless};
 use serde::Serialize;
 
@@ -20,10 +20,9 @@ struct CachedSetup {
 }
 
 pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
-    // A snapshot's name contains the start of the setup's name, in lowercase and with hyphens for other characters than
-    // letters and digits. `label_of` approximates that for the search text: it lowercases it, and turns `_` and `.`
-    // into hyphens, but leaves spaces and other punctuation as they are.
+    // The user may give a part of the snapshot's name, or the whole name of the setup.
     let name_part = wanted.map_or_default(label_of);
+    let prefix = wanted.map_or_default(setup_snapshot_prefix);
     let mut setups = Vec::new();
     let mut code = 0;
     // The listing has already warned about any remote hosts that did not answer, so their errors are dropped.
@@ -39,7 +38,7 @@ pub(super) fn run(wanted: Option<&str>, format: Format) -> Outcome {
         let name = snapshot.name();
         // fleetbox gives this prefix to the snapshots in which it caches setups.
         if name.starts_with("setup-")
-            && name.contains(&name_part)
+            && (name.contains(&name_part) || name.starts_with(&prefix))
             && let Some(inputs) = setup_inputs(&snapshot)?
         {
             setups.push(CachedSetup { snapshot: name.to_owned(), inputs });

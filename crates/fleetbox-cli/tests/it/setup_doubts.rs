@@ -133,6 +133,7 @@ fn a_build_depends_on_the_project_and_the_environment_until_its_inputs_are_compl
     assert!(!again.stderr.contains("setup"), "{again:?}");
     let inputs = project.run("fleetbox snapshot inputs make").ok();
     assert!(inputs.contains("3 files, since") && inputs.contains("/app: "), "{inputs}");
+    assert_eq!(project.run("fleetbox snapshot inputs 'make -s; fleetbox cp app vm:'").ok(), inputs);
     assert_ne!(project.run("fleetbox snapshot inputs other").code, 0);
 
     assert_eq!(show_app(&project, "printf two >src/b.c;", MAKE).ok(), "onetwo");

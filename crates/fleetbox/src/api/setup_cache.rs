@@ -319,7 +319,13 @@ fn family_name(setup: &SetupIdentity, vm_options: &[Value]) -> Result<String> {
     let context = format!("{:?} {paths:?}{}", std::env::current_dir()?, setup.variant);
     let backend = env::text(env::BACKEND)?;
     let family_digest = digest(json!([setup.name, context, vm_options, backend]).to_string());
-    Ok(format!("setup-{}-{family_digest:.8}-", name_part(&setup.name, NAME_CHARS_MAX)))
+    Ok(format!("{}{family_digest:.8}-", setup_snapshot_prefix(&setup.name)))
+}
+
+/// What the names of a setup's snapshots begin with, in all its families.
+#[must_use]
+pub fn setup_snapshot_prefix(setup_name: &str) -> String {
+    format!("setup-{}-", name_part(setup_name, NAME_CHARS_MAX))
 }
 
 /// Lists what the snapshot depends on. Returns `None` if it is not the current snapshot of a setup.
