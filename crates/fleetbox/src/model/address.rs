@@ -94,6 +94,11 @@ pub(crate) const fn door(member: Ipv4Addr) -> Mac {
     [DOOR_PREFIX[0], DOOR_PREFIX[1], a, b, c, d]
 }
 
+/// Whether the MAC address belongs to the host or the gateway, so that no guest may use it.
+pub(crate) fn is_reserved_mac(mac: Mac) -> bool {
+    mac.starts_with(&HOST_MAC_PREFIX) || mac.starts_with(&DOOR_PREFIX)
+}
+
 /// Returns the member that a [`door`] address identifies, or `None` for any other MAC address.
 pub(crate) fn behind_door(mac: Mac) -> Option<Ipv4Addr> {
     let [first, second, a, b, c, d] = mac;

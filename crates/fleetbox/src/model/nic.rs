@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::address::{self, DOOR_PREFIX, HOST_MAC_PREFIX, IPV6, MAIN_NETWORK, MemberAddress};
+use super::address::{self, IPV6, MAIN_NETWORK, MemberAddress};
 use super::spec::Name;
 use crate::base::error::{Error, Result};
 
@@ -206,7 +206,7 @@ fn check_mac(text: &str) -> Result<()> {
     if let Some(mac) = address::mac(text) {
         let is_unicast = mac[0] & 1 == 0 && mac != address::Mac::default();
         // Both prefixes belong to the host and the gateway, so a guest must not send from them.
-        let is_reserved = mac.starts_with(&HOST_MAC_PREFIX) || mac.starts_with(&DOOR_PREFIX);
+        let is_reserved = address::is_reserved_mac(mac);
         // VMMs require exactly two digits for each byte.
         let is_canonical = mac.map(|byte| format!("{byte:02x}")).join(":") == text;
         if is_unicast && !is_reserved && is_canonical {

@@ -100,7 +100,7 @@ impl ForwardingTable {
             let is_taken = |other: &u32| {
                 *other != port && self.members.get(other).is_some_and(|member| !member.open)
             };
-            if [GATEWAY_MAC, HOST_MAC].contains(&from)
+            if address::is_reserved_mac(from)
                 || self.ports.get(&(network_of(port), from)).is_some_and(is_taken)
             {
                 return false;
@@ -203,5 +203,6 @@ mod tests {
         assert!(table.admit(2, &mut frame(mac(1))));
         assert_eq!(table.target(3, &to_first), FrameTarget::Port(2));
         assert!(!table.admit(2, &mut frame(mac(3))) && !table.admit(2, &mut frame(GATEWAY_MAC)));
+        assert!(!table.admit(2, &mut frame(address::door(UNADDRESSED))));
     }
 }
