@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -38,14 +39,15 @@ use crate::store::paths::Paths;
 const FLOWS_MAX: usize = 256;
 const DATAGRAM_BYTES_MAX: usize = 1 << 16;
 const RESTART_POLL: Duration = Duration::from_millis(200);
-/// On the engine: the accepted connections to stand-in ports that the caller has not opened a stream for yet, by source
-/// port.
+/// On the engine: the accepted connections to stand-in ports that the caller has not opened a stream for yet, by their
+/// numbers. A source port would not identify one, because connections to different ports can share it.
 static PENDING_CONNECTIONS: Mutex<BTreeMap<u16, TcpStream>> = Mutex::new(BTreeMap::new());
+static NEXT_CONNECTION_NUMBER: AtomicU16 = AtomicU16::new(0);
 
 /// The first message of a `socket` stream: what the engine should connect the stream to.
 #[derive(Serialize, Deserialize)]
 enum EngineSocket {
-    /// The pending connection with this source port.
+    /// The pending connection with this number.
     Arrived(u16),
     /// This port of a guest.
     Guest(VmId, u16),
@@ -205,8 +207,8 @@ pub(super) async fn serve_socket(
 ) -> Result<()> {
     let holder = |vm: &VmId| Client::new(paths.cluster(&vm.cluster).socket());
     let socket = match reader.message().await? {
-        EngineSocket::Arrived(source) => unpoisoned(&PENDING_CONNECTIONS)
-            .remove(&source)
+        EngineSocket::Arrived(number) => unpoisoned(&PENDING_CONNECTIONS)
+            .remove(&number)
             .ok_or_else(|| garbled("no connection is pending"))?,
         EngineSocket::Guest(vm, port) => holder(&vm).connect_tcp(&vm.name, port).await?,
         EngineSocket::Gdb(vm) => {
@@ -223,7 +225,7 @@ pub(super) async fn serve_socket(
 
 /// Lends a loopback port of the caller, for TCP and UDP, for as long as the link stays connected.
 ///
-/// The engine first answers with the stand-in port. After that, each message on the stream is the source port of a new
+/// The engine first answers with the stand-in port. After that, each message on the stream is the number of a new
 /// TCP connection. Each data part, in either direction, is a two-byte source port followed by a datagram.
 pub(super) async fn lend(link: &Arc<HostLink>, port: u16) -> Result<()> {
     if unpoisoned(&link.ports).lent.contains_key(&port) {
@@ -279,9 +281,9 @@ async fn run_lent_port(
 
         match part {
             None => return Ok(()),
-            Some(StreamPart::Message(source_port)) => {
+            Some(StreamPart::Message(number)) => {
                 let link = link.clone();
-                let remote = EngineSocket::Arrived(parse(&source_port)?);
+                let remote = EngineSocket::Arrived(parse(&number)?);
                 connections.spawn(async move {
                     let local = TcpStream::connect(&tcp_addresses[..]).await.ok();
                     bridge_sockets(link, local, remote).await;
@@ -341,10 +343,11 @@ pub(super) async fn serve_lent(reader: &mut StreamReader, writer: &mut StreamWri
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         tokio::select! {
-            Ok((connection, source)) = listener.accept() => {
-                // Only the caller can open a stream, so park the connection until it opens one for this source port.
-                unpoisoned(&PENDING_CONNECTIONS).insert(source.port(), connection);
-                writer.message(&source.port()).await?;
+            Ok((connection, _)) = listener.accept() => {
+                // Only the caller can open a stream, so park the connection until it opens one for this number.
+                let number = NEXT_CONNECTION_NUMBER.fetch_add(1, Ordering::Relaxed);
+                unpoisoned(&PENDING_CONNECTIONS).insert(number, connection);
+                writer.message(&number).await?;
             }
             Ok((length, source)) = socket.recv_from(&mut buffer) => {
                 writer.data(&[&source.port().to_be_bytes(), &buffer[..length]].concat()).await?;

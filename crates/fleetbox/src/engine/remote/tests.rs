@@ -204,3 +204,32 @@ fn a_peer_that_is_no_engine_is_an_error_with_the_host_and_the_cause() {
         );
     }
 }
+
+#[tokio::test]
+async fn connections_to_two_lent_ports_may_have_the_same_source_port() {
+    let served = ServedRoot::new().await;
+    let mut source = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+    let mut pending = Vec::new();
+    for text in ["first", "second"] {
+        let mut lent = served.open("lend").await;
+        lent.writer.message(&()).await.unwrap();
+        let Ok(Some(StreamPart::Data(port))) = lent.reader.next().await else { panic!("no port") };
+        let port: u16 = serde_json::from_slice(&port).unwrap();
+
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(source).unwrap();
+        source = socket.local_addr().unwrap();
+        let mut guest = socket.connect((source.ip(), port).into()).await.unwrap();
+        guest.write_all(text.as_bytes()).await.unwrap();
+        let number: u16 = lent.reader.message().await.unwrap();
+        pending.push((text, number, guest));
+    }
+
+    for (text, number, _guest) in &pending {
+        let mut stream = served.open("socket").await;
+        stream.writer.message(&json!({ "Arrived": number })).await.unwrap();
+        let Ok(Some(StreamPart::Data(data))) = stream.reader.next().await else { panic!("{text}") };
+        assert_eq!(data, text.as_bytes());
+    }
+}
