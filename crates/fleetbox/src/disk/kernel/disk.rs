@@ -4,7 +4,7 @@
 //! forever. A file system is therefore read through a [`DiskRange`], which confines it to its partition and charges
 //! each read to a [`ReadBudget`]. All readers of one disk share that budget of bytes, time and memory.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -80,6 +80,8 @@ pub(super) struct ReadBudget {
     remaining_records: Cell<usize>,
     deadline: Instant,
     is_exhausted: Cell<bool>,
+    /// The first transient error, even if its reader has carried on.
+    host_failure: OnceCell<String>,
 }
 
 impl ReadBudget {
@@ -96,6 +98,7 @@ impl ReadBudget {
             remaining_records: Cell::new(Self::RECORDS),
             deadline: Instant::now() + READ_TIMEOUT,
             is_exhausted: Cell::new(false),
+            host_failure: OnceCell::new(),
         }
     }
 
@@ -123,7 +126,19 @@ impl ReadBudget {
 
     fn exhaust(&self, resource: &'static str) -> DiskReadError {
         self.is_exhausted.set(true);
-        DiskReadError::OverBudget(resource)
+        self.remember(DiskReadError::OverBudget(resource))
+    }
+
+    fn remember(&self, error: DiskReadError) -> DiskReadError {
+        if error.is_transient() {
+            self.host_failure.get_or_init(|| error.to_string());
+        }
+        error
+    }
+
+    /// Describes the first read that has failed because of the host rather than the image.
+    pub(super) fn host_failure(&self) -> Option<&str> {
+        self.host_failure.get().map(String::as_str)
     }
 }
 
@@ -144,7 +159,8 @@ impl DiskRange<'_> {
         if end.is_none_or(|end| end > self.length_bytes) {
             return Err(DiskReadError::Damaged("it refers to an offset beyond its end"));
         }
-        Ok(self.disk.read_exact_at(buffer, self.offset_bytes.saturating_add(offset))?)
+        let read = self.disk.read_exact_at(buffer, self.offset_bytes.saturating_add(offset));
+        read.map_err(|error| self.budget.remember(error.into()))
     }
 }
 

@@ -21,7 +21,7 @@ use super::grub::GrubMenu;
 use super::partition::{self, Partition};
 use super::unbootable;
 use crate::base::erased::sort::Sort;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 
 /// What a disk boots.
 pub(super) struct FoundBoot<'a> {
@@ -64,6 +64,20 @@ pub(super) fn read_partitions(disk: &dyn ImageDisk, disk_name: &str) -> Result<V
 /// A damaged partition or file is skipped, because the disk may boot without it. If nothing is found, the damage is the
 /// likely cause, so it is reported instead of a missing root or kernel.
 pub(super) fn find_boot<'a>(
+    disk: &'a dyn ImageDisk,
+    budget: &'a ReadBudget,
+    partitions: &[Partition],
+    disk_name: &str,
+) -> Result<FoundBoot<'a>> {
+    let found = search_partitions(disk, budget, partitions, disk_name);
+    // A file that the host failed to read was skipped too. The result may then be wrong, and it would be cached.
+    if let Some(cause) = budget.host_failure() {
+        return Err(Error::new(ErrorKind::Io, format!("cannot read {disk_name}")).because(cause));
+    }
+    found
+}
+
+fn search_partitions<'a>(
     disk: &'a dyn ImageDisk,
     budget: &'a ReadBudget,
     partitions: &[Partition],

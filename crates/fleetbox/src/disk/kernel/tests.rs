@@ -82,6 +82,48 @@ fn fuzzing_begins_with_images_whose_kernel_is_found() {
     }
 }
 
+/// A disk on which one read fails, after `good_reads` others.
+struct FlakyDisk {
+    file: File,
+    good_reads: std::cell::Cell<i64>,
+}
+
+impl disk::ImageDisk for FlakyDisk {
+    fn length_bytes(&self) -> std::io::Result<u64> {
+        self.file.length_bytes()
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
+        if self.good_reads.replace(self.good_reads.get() - 1) == 0 {
+            return Err(std::io::Error::other("the host's disk failed"));
+        }
+        FileExt::read_exact_at(&self.file, buffer, offset)
+    }
+}
+
+#[test]
+fn no_read_error_of_the_host_changes_what_an_image_boots() {
+    let dir = tempfile::tempdir().unwrap();
+    let files: Files<'_> = &[
+        ("boot/grub/grub.cfg", b"menuentry a {\nlinux /boot/vmlinuz-1 wanted\n}\n"),
+        ("boot/vmlinuz-1", b"chosen"),
+        ("boot/vmlinuz-2", b"newer"),
+    ];
+    let Some(image) = image(dir.path(), Arch::X86_64, files) else { return };
+    let disk = FlakyDisk { file: File::open(&image.path).unwrap(), good_reads: (-1).into() };
+    let partitions = find::read_partitions(&disk, "it").unwrap();
+    for good_reads in 0.. {
+        disk.good_reads.set(good_reads);
+        match find::find_boot(&disk, &ReadBudget::new(), &partitions, "it") {
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Io, "{}", error.report()),
+            Ok(found) => {
+                assert!(disk.good_reads.get() >= 0, "the failure of read {good_reads} was ignored");
+                return assert_eq!(found.kernel, "/boot/vmlinuz-1");
+            }
+        }
+    }
+}
+
 async fn source(dir: &Path, image: &CachedImage) -> Result<BootSource> {
     let paths = Paths::at(&dir.join("home")).unwrap();
     extract(&paths, image, &ProgressSink::default()).await
