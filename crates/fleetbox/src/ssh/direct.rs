@@ -103,11 +103,7 @@ pub(super) async fn run(
         closed: false,
     };
 
-    // Handle the messages that arrived during the login check, and then the rest.
-    let stop = match received.into_iter().try_for_each(|message| task.handle_message(message)) {
-        Ok(()) => task.drive(&mut control, deadline).await,
-        Err(error) => Some(CommandStop::Failed(error)),
-    };
+    let stop = task.drive(received, &mut control, deadline).await;
     // The command has exited or is about to be ended, so stop sending its input.
     drop(input_sender);
 
@@ -218,14 +214,26 @@ enum OutputProgress {
 
 impl ChannelTask<'_> {
     /// Handles events until the command has finished or its connection is lost, and then returns `None`. Returns early,
-    /// with the reason, if the command must be ended.
+    /// with the reason, if the command must be ended. `received` are the messages that have already been taken from the
+    /// channel.
     async fn drive(
         &mut self,
+        received: Vec<ChannelMsg>,
         control: &mut mpsc::UnboundedReceiver<Control>,
         mut deadline: Pin<&mut impl Future<Output = Error>>,
     ) -> Option<CommandStop> {
         let mut pings = PingCounter::default();
+        let mut received = received.into_iter();
         while !self.closed {
+            // Like the channel, these must wait while output is held, or the next piece would replace it.
+            if self.held.is_none()
+                && let Some(message) = received.next()
+            {
+                if let Err(error) = self.handle_message(message) {
+                    return Some(CommandStop::Failed(error));
+                }
+                continue;
+            }
             if self.status.is_some() {
                 pings.start(&self.lease.connection);
             }

@@ -186,6 +186,16 @@ async fn a_login_check_ends_if_the_connection_is_lost_before_its_shell_runs() {
     assert_eq!(tokio::time::timeout(Duration::from_secs(20), check).await, Ok(None));
 }
 
+#[tokio::test]
+async fn a_login_check_loses_nothing_of_a_streamed_standard_error() {
+    let noisy = r#"for n in 1 2 3; do echo $n >&2; sleep 0.1; done; eval "$SSH_ORIGINAL_COMMAND""#;
+    let Some(lab) = Lab::openssh_with(&format!("ForceCommand {noisy}")).await else { return };
+    // Only a session that may use a keeper checks its logins.
+    lab.session.keeper().set(lab.dir.path().join("no-keeper")).unwrap();
+    let child = lab.shell("echo 4 >&2").spawn().await.unwrap();
+    assert_eq!(child.wait_with_output().await.unwrap().stderr_text(), "1\n2\n3\n4");
+}
+
 /// Without a confirmation, the close would time out and the connection would be given up.
 #[tokio::test]
 async fn a_channel_that_this_side_closes_frees_its_connection() {
