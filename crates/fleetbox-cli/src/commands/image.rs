@@ -36,14 +36,15 @@ pub(super) async fn run(command: ImageCommand) -> Outcome {
             print_image(&pulled)
         }
         ImageCommand::Rm { images, force } => {
+            let mut worst = 0;
             for image in &images {
                 match images::remove(image, force).await {
                     Ok(freed_bytes) => eprintln!("{image}: {} MiB freed", freed_bytes >> 20),
                     Err(e) if force && e.kind() == ErrorKind::NotFound => {}
-                    Err(e) => return Err(e),
+                    Err(e) => worst = worst.max(report_errors([&e])),
                 }
             }
-            Ok(0)
+            Ok(worst)
         }
         ImageCommand::Import { path, alias, arch, backing } => {
             let arch = arch.unwrap_or_else(Arch::host);

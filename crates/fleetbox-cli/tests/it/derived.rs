@@ -107,6 +107,8 @@ fn a_step_is_run_once_and_those_after_a_changed_one_again() {
     bench.home.ok(["image", "rm", "web"]);
     assert_eq!(bench.lines("above"), "a b c", "it has all it needs");
     bench.home.run(["image", "rm", "web"]).fails(1, &["no image named \"web\" in the cache"]);
+    bench.home.run(["image", "rm", "web", "other"]).fails(1, &["no image named \"web\""]);
+    assert_eq!(bench.derived(), [named("above", "web")]);
 }
 
 #[test]
