@@ -259,7 +259,12 @@ fn spelling_as_typed(command: &Command, option: &str, value: &str, words: &[OsSt
 fn innermost_command(words: &[OsString]) -> (String, Command) {
     let mut command: Command = Args::command();
     let mut path = command.get_name().to_owned();
-    for word in words.iter().skip(1).filter_map(|word| word.to_str()) {
+    let mut words = words.iter().skip(1).filter_map(|word| word.to_str());
+    while let Some(word) = words.next() {
+        // These options may come before the subcommand, and the next word is their value.
+        if matches!(word, "--host" | "--error-file") {
+            words.next();
+        }
         if word.starts_with('-') {
             continue;
         }

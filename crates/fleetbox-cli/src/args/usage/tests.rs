@@ -176,6 +176,11 @@ fn messages_name_the_option_as_it_is_typed() {
             "`fleetbox up --help` lists its options",
         ),
         (
+            "--host ssh://lab up web --memory 1",
+            "--memory 1 is too small: it must be at least 128M",
+            "`fleetbox up --help` lists its options",
+        ),
+        (
             "exec -w tmp web true",
             "-w tmp is not an absolute path",
             "use a path that starts with /, such as /tmp",
