@@ -51,7 +51,7 @@ impl ResolvedNames {
         let now = Instant::now();
         let names = memory.names.entry(address).or_default();
         names.retain(|_, expiry| *expiry > now);
-        if names.len() < NAMES_MAX {
+        if names.len() < NAMES_MAX || names.contains_key(name) {
             names.insert(name.to_owned(), now + ttl.clamp(TTL_MIN, TTL_MAX));
         }
     }
@@ -114,5 +114,16 @@ mod tests {
         assert_eq!(known.names(MEMBER, ADDRESS).len(), NAMES_MAX);
         assert_eq!(known.0.lock().unwrap()[&MEMBER].names.len(), ADDRESSES_MAX);
         assert_eq!(known.names(other, ADDRESS).len(), 1);
+    }
+
+    #[test]
+    fn a_known_name_is_renewed_at_the_limit() {
+        let known = ResolvedNames::default();
+        for number in 0..NAMES_MAX {
+            known.record(MEMBER, &format!("{number}.example.org"), ADDRESS, TTL_MIN);
+        }
+        known.record(MEMBER, "0.example.org", ADDRESS, TTL_MAX);
+        let later = known.names_at(MEMBER, ADDRESS, Instant::now() + TTL_MIN);
+        assert_eq!(later, BTreeSet::from(["0.example.org".to_owned()]));
     }
 }
