@@ -27,6 +27,7 @@ pub(super) async fn run(args: Logs) -> Outcome {
 /// Prints new output until the VM stops or nobody reads it. `console_from` advances `offset`, and starts over if the
 /// log has become shorter, which means that the VM has booted again.
 async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
+    let mut has_stopped = false;
     loop {
         let bytes = fleetbox::__private::console_from(vm, &mut offset).await?;
         let mut out = std::io::stdout().lock();
@@ -35,11 +36,12 @@ async fn follow(vm: &Vm, mut offset: u64) -> Outcome {
         if written.is_err() {
             return Ok(finish_output(written));
         }
-        // Only look at the state once the log is drained, because a stopped VM's log may still contain unread output.
         if bytes.is_empty() {
-            if vm.state().await? == State::Stopped {
+            if has_stopped {
                 return Ok(0);
             }
+            // The guest may have written its last lines since the read above, so a stop is followed by one more read.
+            has_stopped = vm.state().await? == State::Stopped;
             tokio::time::sleep(waits::CONSOLE_POLL).await;
         }
     }

@@ -79,6 +79,7 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
     let mut lines = LineCutter::default();
     // journald may be set to forward its messages to the console, including sudo's log of fleetbox's own commands.
     let mut sudo_lines = SudoLines::new(&vm.record().user, pattern.as_str());
+    let mut has_stopped = false;
     loop {
         let bytes = vm.log(LogKind::Console, &mut offset, READ_BYTES_MAX).await?;
 
@@ -103,10 +104,11 @@ pub(super) async fn console(vm: &Vm, pattern: &Regex, seen: &LastSeen) -> Result
             // More output may be waiting, so read on without a pause.
             seen.set(&last_line);
             backoff = timeouts::CONDITION_POLL;
-        } else if vm.state().await? == State::Stopped {
-            // A stopped VM writes nothing more. This is only tested at the end of the log, so that its last lines can
-            // still match.
+        } else if has_stopped {
             return Err(wait_failed("the VM is not running, and no console line matches"));
+        } else if vm.state().await? == State::Stopped {
+            // The guest may have written its last lines since the read above, so read once more before failing.
+            has_stopped = true;
         } else {
             backoff.pause().await;
         }
