@@ -5,20 +5,18 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::work::Cancel;
 use crate::disk::content::{Content, HEAD_BYTES};
 use crate::disk::{space, sparse};
+use crate::sys::holes;
 
 /// How many containers may surround a disk. Two allow for a compressed archive.
 const DEPTH_MAX: usize = 2;
 const BLOCK_BYTES: u64 = 1 << 20;
 const PROGRESS_STEP_BYTES: u64 = 1 << 20;
-/// The unit of a file's block count in stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Why no disk could be extracted from a file.
 #[derive(Debug)]
@@ -207,7 +205,7 @@ pub(super) fn write_sparse(disk: &mut dyn Read, target: &File, source: &Path) ->
 
         // There is one limit for the disk's size, and another for the space that its data occupies.
         space::check_disk_bytes(length_bytes, source)?;
-        let blocks = target.metadata().map_err(write_error)?.blocks();
-        space::check_data_bytes(blocks.saturating_mul(STAT_BLOCK_BYTES), source)?;
+        let metadata = target.metadata().map_err(write_error)?;
+        space::check_data_bytes(holes::allocated_bytes(&metadata), source)?;
     }
 }

@@ -39,10 +39,7 @@ use crate::store::paths::{Paths, SnapshotPaths};
 use crate::store::snapshot::FORMAT;
 use crate::store::whole::{GONE, STAGING_PREFIX};
 use crate::store::{lock, optional};
-use crate::sys::nofollow;
-
-/// The unit of a file's block count in stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
+use crate::sys::{holes, nofollow};
 
 pub(super) fn dir(paths: &Paths, id: &SnapshotId) -> SnapshotPaths {
     let parent = if id.golden { paths.goldens() } else { paths.snapshots() };
@@ -153,7 +150,7 @@ pub(crate) fn disk_bytes(dir: &Path, seen: &mut HashSet<(u64, u64)>) -> Result<u
         if metadata.is_dir() {
             total_bytes += disk_bytes(&entry.path(), seen)?;
         } else if seen.insert((metadata.dev(), metadata.ino())) {
-            total_bytes += metadata.blocks() * STAT_BLOCK_BYTES;
+            total_bytes += holes::allocated_bytes(&metadata);
         }
     }
     Ok(total_bytes)

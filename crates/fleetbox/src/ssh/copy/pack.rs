@@ -15,6 +15,7 @@ use super::guest_side::{CopyKind, base_name};
 use super::skipped::Skipped;
 use super::sparse::SparseFileReader;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::sys::holes;
 
 /// The name of a single file in its archive. The guest renames it to its destination.
 const FILE_NAME: &[u8] = b"f";
@@ -27,8 +28,6 @@ const LONG_NAME_ENTRY: &[u8] = b"././@LongLink";
 /// A file is only packed as sparse if its holes add up to more than this. Less is not worth the extra command that asks
 /// which tar the guest has.
 const HOLES_BYTES_MIN: u64 = 1024 * 1024;
-/// The unit of `st_blocks`.
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The file or directory to copy.
 #[derive(Debug)]
@@ -192,7 +191,7 @@ fn append_file(
     let mut header = header(EntryType::Regular, &metadata, size);
     append_exact_mtime(archive, &metadata).map_err(|_| PackFailure::Closed)?;
 
-    let allocated_bytes = metadata.blocks().saturating_mul(STAT_BLOCK_BYTES);
+    let allocated_bytes = holes::allocated_bytes(&metadata);
     let holes_bytes = size.saturating_sub(allocated_bytes);
     if holes_bytes > HOLES_BYTES_MIN && supports_sparse() {
         let file =

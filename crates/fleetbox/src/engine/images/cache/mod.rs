@@ -39,7 +39,7 @@ use crate::store::optional::{self, is_same};
 use crate::store::paths::Paths;
 use crate::store::record;
 use crate::store::whole::{STAGING_PREFIX, write_json};
-use crate::sys::nofollow;
+use crate::sys::{holes, nofollow};
 
 const FORMAT: Format = Format {
     field: "version",
@@ -54,8 +54,6 @@ const FORMAT: Format = Format {
 };
 /// Starts the name of a disk that is still being written. Its writer keeps it locked.
 const UNFINISHED_DISK_PREFIX: &str = ".disk-";
-/// The unit of a file's block count in stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Where a cached disk came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -471,7 +469,7 @@ fn scan(paths: &Paths, prefix: &str) -> Vec<(CacheSlot, ImageRecord)> {
 
 /// The disk space that a file occupies, which is less than its length if it is sparse.
 pub(super) fn disk_bytes(path: &Path) -> u64 {
-    path.symlink_metadata().map_or(0, |metadata| metadata.blocks().saturating_mul(STAT_BLOCK_BYTES))
+    path.symlink_metadata().map_or(0, |metadata| holes::allocated_bytes(&metadata))
 }
 
 /// Whether the text consists of 64 hex digits, like a SHA-256.

@@ -26,7 +26,6 @@ mod remove;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -52,7 +51,7 @@ use crate::store::moved;
 use crate::store::optional;
 use crate::store::paths::Paths;
 use crate::store::whole::{STAGING_PREFIX, make_private_dir, write_json};
-use crate::sys::nofollow;
+use crate::sys::{holes, nofollow};
 
 /// The format of layer records and name records. Format 2 added `file_sizes`.
 pub(crate) const FORMAT: Format =
@@ -62,8 +61,6 @@ const RECORD: &str = "layer.json";
 const USED: &str = "used";
 /// How many digits of a key appear in a reference such as `derived:0123456789abcdef`.
 const SHOWN_DIGITS: usize = 16;
-/// The unit of a file's block count in stat(2).
-const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The record of the layer that one recipe step created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -268,7 +265,7 @@ fn disk_bytes(dir: &Path, is_counted: impl Fn(&std::fs::Metadata) -> bool) -> u6
     for entry in optional::entries(dir).unwrap_or_default() {
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_file() && is_counted(&metadata) {
-            total_bytes += metadata.blocks().saturating_mul(STAT_BLOCK_BYTES);
+            total_bytes += holes::allocated_bytes(&metadata);
         }
     }
     total_bytes
