@@ -126,7 +126,7 @@ struct Qmp {
 }
 
 impl Qmp {
-    /// Sends a command and returns its result. All other messages, such as events, are skipped.
+    /// Sends a command and returns its result. Events are skipped.
     fn execute(&mut self, command: &str, arguments: &Value) -> Outcome<Value> {
         let request = json!({ "execute": command, "arguments": arguments });
         writeln!(self.requests, "{request}").map_err(|_| qmp_failure())?;
@@ -135,6 +135,9 @@ impl Qmp {
             let mut message: Value = serde_json::from_str(&line).map_err(|_| qmp_failure())?;
             if let Some(result) = message.get_mut("return") {
                 return Ok(result.take());
+            }
+            if let Some(error) = message.get("error") {
+                return Err(Failure::new(format!("QEMU refuses {command}: {error}")));
             }
         }
     }
