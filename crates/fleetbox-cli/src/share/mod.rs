@@ -13,6 +13,8 @@
 //! hosts. By contrast, virtiofs needs shared memory, which rules out forks, Debian's cloud kernel lacks 9p, and NFS
 //! needs a port that a test's firewall may block.
 
+#[cfg(all(test, target_os = "linux"))]
+mod fuzz;
 pub(crate) mod launch;
 pub(crate) mod places;
 mod plan;
@@ -27,10 +29,8 @@ mod tests;
 mod tree;
 pub(crate) mod variables;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fleetbox::__private::{CHANGED_PATH, file_relay, new_error, root_script};
@@ -39,6 +39,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinHandle;
 
 pub(crate) use self::plan::{HostGlibc, SharePlan, user_mounts};
+use self::scope::UnsharedLinks;
 use crate::report;
 
 /// The guest's FUSE mount. Everything in the scope appears here, read-only, with its host path appended.
@@ -47,9 +48,6 @@ const HOST_IN_GUEST: &str = "/run/fleetbox-share/host";
 const CHANGES_IN_GUEST: &str = "/var/tmp/fleetbox-share/changes";
 const MOUNT_TIMEOUT: Duration = Duration::from_mins(5);
 const REPORT_BYTES_MAX: u64 = 64 * 1024;
-
-/// The symbolic links that the guest has read, and whose targets exist on the host but not in the guest.
-type UnsharedLinks = Arc<Mutex<BTreeSet<PathBuf>>>;
 
 /// The result of an attempt to share.
 pub(crate) enum Sharing {

@@ -10,8 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixDatagram;
 use tokio::sync::oneshot;
 
-use super::UnsharedLinks;
-use super::scope::Scope;
+use super::scope::{Scope, UnsharedLinks};
 use super::server::{self, GuestOwner, READ_BYTES_MAX};
 use super::tree::Tree;
 

@@ -3,12 +3,17 @@
 //! The decision is made one path component at a time, starting at the root, just as the guest's kernel looks up a path.
 //! A file inherits the [`Access`] of its directory, unless the [`Scope`] lists it as shared or hidden.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 /// The suffix of the files to which insta, a snapshot testing library, appends proposed changes to inline snapshots.
 /// The host's files are hidden, so that the guest's start empty and only its new lines are brought back.
 pub(crate) const INLINE_PROPOSALS: &str = ".pending-snap";
+
+/// The symbolic links that the guest has read, and whose targets exist on the host but not in the guest.
+pub(super) type UnsharedLinks = Arc<Mutex<BTreeSet<PathBuf>>>;
 
 /// The host paths that a guest may read. All of them are absolute and free of symbolic links.
 #[derive(Debug, Clone, Default)]

@@ -3,15 +3,16 @@
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
-use super::scope::Scope;
-use super::{UnsharedLinks, relay};
+use super::fuzz::{self, Host, SECRET, contains};
+use super::relay;
+use super::scope::{Scope, UnsharedLinks};
 
 // From linux/fuse.h.
 const LOOKUP: u32 = 1;
@@ -21,35 +22,6 @@ const INIT: u32 = 26;
 const READDIR: u32 = 28;
 const OPCODES: u64 = 54;
 const ROOT: u64 = 1;
-
-const SECRET: &[u8] = b"the secret of the host";
-
-/// A directory whose `work` is shared, except for `work/state`. Everything else contains [`SECRET`].
-struct Host {
-    _dir: tempfile::TempDir,
-    top: PathBuf,
-}
-
-impl Host {
-    fn new() -> Self {
-        // TMPDIR may be closed to other users.
-        let dir = tempfile::tempdir_in("/tmp").unwrap();
-        let top = dir.path().canonicalize().unwrap();
-        for name in ["work/sub", "work/state", "private"] {
-            fs::create_dir_all(top.join(name)).unwrap();
-        }
-        fs::write(top.join("work/sub/file"), "shared").unwrap();
-        fs::write(top.join("work/state/key"), SECRET).unwrap();
-        fs::write(top.join("private/file"), SECRET).unwrap();
-        symlink("../private", top.join("work/link")).unwrap();
-        Self { _dir: dir, top }
-    }
-
-    fn scope(&self) -> Scope {
-        let shared = vec![self.top.join("work")];
-        Scope { shared, hidden: vec![self.top.join("work/state")], has_host_root: false }
-    }
-}
 
 struct Guest {
     stream: DuplexStream,
@@ -116,10 +88,6 @@ impl Guest {
 /// A `fuse_read_in` for the first bytes of a file or directory.
 fn from_the_start(size: u64) -> Vec<u8> {
     [0, 0, size, 0, 0].map(u64::to_le_bytes).concat()
-}
-
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
-    bytes.windows(part.len()).any(|window| window == part)
 }
 
 #[tokio::test]
@@ -251,6 +219,15 @@ async fn random_requests_neither_reveal_nor_change_anything() {
         tokio::time::timeout(Duration::from_mins(1), answered).await.expect("the server hangs");
         assert!(!contains(&replies, SECRET));
     }
-    assert_eq!(fs::read(host.top.join("work/sub/file")).unwrap(), b"shared");
-    assert_eq!(fs::read_dir(host.top.join("work")).unwrap().count(), 3);
+    host.assert_unchanged();
+}
+
+#[test]
+fn no_known_input_is_a_finding_and_the_corpus_reaches_the_files() {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/shared_files");
+    let mut replies = Vec::new();
+    for input in fs::read_dir(corpus).unwrap() {
+        replies.extend(fuzz::check_requests(&fs::read(input.unwrap().path()).unwrap()));
+    }
+    assert!(contains(&replies, b"shared") && contains(&replies, b"../private"));
 }

@@ -16,9 +16,8 @@ use std::sync::Arc;
 use rustix::fs::{Dir, FileType, Mode, OFlags, openat, readlinkat};
 use rustix::io::Errno;
 
-use super::UnsharedLinks;
 use super::places::is_system;
-use super::scope::{Access, Scope};
+use super::scope::{Access, Scope, UnsharedLinks};
 
 /// FUSE gives this number to the root directory.
 const ROOT: u64 = 1;

@@ -29,6 +29,8 @@ fn each_target_has_its_program() {
         .unwrap()
         .map(|program| program.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned())
         .collect();
+    // This one tests the CLI.
+    names.retain(|name| name != "shared_files");
     names.sort();
     assert!(names.iter().eq(fleetbox::fuzz::TARGETS.iter().map(|(name, _)| name)), "{names:?}");
 }
