@@ -11,8 +11,8 @@ use crate::failure::{Failure, Outcome};
 use crate::{fs, process};
 
 /// A command that takes longer than this is considered to hang. It leaves room for an emulated VM on a busy host.
-const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
-const VM_MEMORY: &str = "1G";
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
+pub(super) const VM_MEMORY: &str = "1G";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum VmKind {

@@ -1,9 +1,11 @@
 //! `cargo xtask campaign`: stress tests that use the CLI as a user does.
 //!
 //! By default it runs rounds that each kill one of fleetbox's processes at a random moment, and then check that no data
-//! is lost and nothing is left behind (`round`). With `--soak`, it instead uses one cluster for a long time and watches
-//! for leaks (`soak`). Both run their commands through `cli`, and look for stray processes and files with `leftovers`.
+//! is lost and nothing is left behind (`round`). Real VMs get further rounds for the control channel and the shared
+//! files (`channels`). With `--soak`, it instead uses one cluster for a long time and watches for leaks (`soak`). All
+//! run their commands through `cli`, and look for stray processes and files with `leftovers`.
 
+mod channels;
 mod cli;
 mod leftovers;
 mod round;

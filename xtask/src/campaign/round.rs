@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use super::channels;
 use super::cli::{CampaignCli, wait_for_exit};
 use super::leftovers::{self, Role};
 use crate::failure::{Failure, Outcome};
@@ -77,6 +78,9 @@ pub(super) async fn run_all(cli: &CampaignCli, rounds: u32, seed: u64) -> Outcom
         let context = format!("{description}, seed {seed}, in {}", cli.state_dir().display());
         round.run().await.map_err(Failure::context(context))?;
         print_line(&description)?;
+    }
+    if !cli.is_fake() {
+        channels::run_all(cli, &long_lived_vm, &mut rng).await?;
     }
 
     cli.run(&["rm", "--force", &long_lived_vm]).await?;
