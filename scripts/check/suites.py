@@ -226,7 +226,7 @@ SUITES = [
     Suite("reconfigured", "changed guests in forks and reboots", part="images", minutes=30, steps=[
         Tests("cases", ["journeys::with_changes"], ignored="all", uses=GUESTS),
     ]),
-    Suite("lockouts", "guests that only the agent reaches", part="images", minutes=20, steps=[
+    Suite("lockouts", "locked and hostile guests", part="images", minutes=20, steps=[
         Tests("cases", ["journeys::with_lockouts"], ignored="all", uses=["default-guest"]),
     ]),
     Suite("hardened", "a guest with FIPS and SELinux", part="images", minutes=15, steps=[

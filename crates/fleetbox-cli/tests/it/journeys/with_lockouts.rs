@@ -1,4 +1,5 @@
-//! The journeys of the suite `lockouts`: guests that only the agent can reach.
+//! The journeys of the suite `lockouts`: guests that only the agent can reach, and guests that replace fleetbox's
+//! programs.
 
 #[test]
 #[ignore = "./check --part lockouts prepares it"]
@@ -82,4 +83,16 @@ fn a_fault_test_without_ssh_and_sudo() {
 #[ignore = "./check --part lockouts prepares it"]
 fn sixteen_forks_at_once() {
     super::run_with_arguments("lockout.sh", &["sixteen_forks"]);
+}
+
+#[test]
+#[ignore = "./check --part lockouts prepares it"]
+fn a_hostile_agent_causes_no_pass_and_no_hang() {
+    super::run_with_arguments("impostors.sh", &["agent"]);
+}
+
+#[test]
+#[ignore = "./check --part lockouts prepares it"]
+fn a_hostile_file_relay_gets_only_the_shared_files() {
+    super::run_with_arguments("impostors.sh", &["shared_files"]);
 }
