@@ -16,6 +16,7 @@ from jobs import Job, run_jobs
 from passes import current_commit
 from rust_tests import RustJob
 from selection import RustTest, lint
+from snapshots import Snapshot, beyond_limit
 from suites import TABLE
 
 ROOT = Path(__file__).parents[2]
@@ -165,6 +166,15 @@ def test_the_lint_finds_dead_terms_and_forgotten_tests(terms, options, problems)
     assert len(found) == len(problems) and all(
         problem in text for problem, text in zip(problems, found, strict=True)
     ), found
+
+
+def test_a_suite_keeps_two_gigabytes_of_snapshots_and_golden_ones_first():
+    def snapshot(name, hour):
+        return Snapshot(name, name.startswith("golden"), f"2027-01-01T{hour}:00:00Z", 600 * 10**6)
+
+    added = [snapshot("setup-old", 11), snapshot("golden-a", 10), snapshot("setup-new", 13), snapshot("golden-b", 12)]
+    assert beyond_limit(added) == ["setup-old"]
+    assert beyond_limit(added[:3]) == []
 
 
 def test_the_table_has_every_name_that_it_uses_or_has_offered():

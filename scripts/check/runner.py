@@ -14,6 +14,7 @@ from jobs import Job, announce, run_jobs, shell
 from listing import print_columns
 from passes import Pass, Passes, current_commit
 from rust_tests import RustJob
+from snapshots import generated_snapshots, trim_added
 from suites import QUICK
 from table import Script, Suite, Table, Tests
 
@@ -112,6 +113,7 @@ class Run:
 
     def run_together(self, runs: Sequence[SuiteRun], at_once: int) -> None:
         began = time.monotonic()
+        snapshots_before = generated_snapshots()
         first_commit = current_commit()
         jobs = self.plan(runs)
         self.jobs += jobs
@@ -125,6 +127,9 @@ class Run:
                     commit = " and ".join(dict.fromkeys([first_commit, current_commit()]))
                     run.passed = Pass(commit, run.seconds)
                     self.passes.record(run.suite.name, run.passed)
+        # After a failure, its snapshots may be needed to find the cause.
+        if not any(job.failure for job in jobs):
+            trim_added(snapshots_before)
 
     def plan(self, runs: Sequence[SuiteRun]) -> list[Job]:
         """Returns the prerequisites' jobs, and then the steps' in the table's order."""
