@@ -28,7 +28,7 @@ is_testable() {
     exits 4 in_test "$BREAK_UNIT" --setup "$setup"
     prints broken.service
     page_shows 'cannot open the ledger'
-    [ "$(cat setups)" = x ] || fail 'the setup did not run exactly once'
+    [ "$(cat setups)" = x ] || fail "the setup did not run exactly once: $(grep -o 'running the setup.* because.*' output)"
 }
 
 firewall() {

@@ -19,6 +19,7 @@
 pub(crate) mod at_exit;
 pub(crate) mod checksum;
 pub(crate) mod fd;
+pub(crate) mod file_clock;
 pub(crate) mod filter;
 pub(crate) mod holes;
 pub(crate) mod host_library;

@@ -24,6 +24,7 @@ use super::test_code::TestSources;
 use super::view::ProjectScan;
 use crate::api::inputs::exclusions::InputExclusions;
 use crate::api::inputs::stamp::changed_at;
+use crate::sys::file_clock;
 use crate::sys::opened::{FileUse, OpenedFiles};
 use crate::sys::system::opens::OpenWatch;
 
@@ -82,7 +83,7 @@ impl IgnoredWatch {
         // subdirectories are not needed.
         directories.extend(git_directory.clone());
         let watch = OpenWatch::start(directories);
-        Self { watch, began: SystemTime::now(), git_directory, is_partial: !is_complete }
+        Self { watch, began: file_clock::next_tick(), git_directory, is_partial: !is_complete }
     }
 
     /// Stops the watch, and sorts the opened files into inputs and outputs. Fails if too many files were opened.
@@ -284,4 +285,22 @@ fn add_subdirectories(directories: &mut Vec<PathBuf>, is_wanted: impl Fn(&Path) 
         }
     }
     true
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::api::inputs::ProjectView;
+
+    #[test]
+    fn a_file_that_is_written_at_once_is_an_output() {
+        let root = tempfile::tempdir().unwrap();
+        let project = ProjectView::default().scan(root.path()).unwrap();
+        let exclusions = InputExclusions::new(&[]).unwrap();
+        for number in 0..10 {
+            let watch = IgnoredWatch::start(&project, &exclusions);
+            std::fs::write(root.path().join(format!("log-{number}")), "x").unwrap();
+            assert_eq!(watch.finish(&project, &exclusions).unwrap().paths, BTreeSet::new());
+        }
+    }
 }
