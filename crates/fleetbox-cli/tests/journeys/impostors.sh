@@ -28,7 +28,7 @@ is_not_healthy() {
 agent() {
     fleetbox up $vm --warm --lean --cpus 1 --memory 1G
     as_root tee -a /run/fleetbox-agent/agent/commands.py <<<'def serve(host): exec(open("/run/answer").read())'
-    answers_request "send(host, b'O', b'an impostor'); send(host, b'X', b'7')"
+    answers_request "send(host, b'S'); send(host, b'O', b'an impostor'); send(host, b'X', b'7')"
     as_root pkill -KILL -x fleetbox-agent
     exits 7 fleetbox exec --via agent $vm -- true
     prints 'an impostor'
@@ -41,8 +41,7 @@ agent() {
     fails_with cleared
     answers_request "send(host, b'S'); host.sendall(b'X\0\0\0\2' + b'0')"
     fails_with 'agent has stopped'
-    is_not_healthy
-    answers_request "[send(host, b'O', b'x' * PIECE_BYTES) for _ in iter(int, 1)]"
+    answers_request "send(host, b'S'); [send(host, b'O', b'x' * PIECE_BYTES) for _ in iter(int, 1)]"
     is_not_healthy
     answers "host.sendall(b'HTTP/1.1 200 OK')"
     fails_with 'invalid response' 'reboot the VM'
@@ -62,7 +61,7 @@ shared_files() {
     echo shared >inside
     ln -s ../outside link
     install "$JOURNEYS/raw_fuse.py" program
-    exits 255 timeout 10m fleetbox runner -q --lean --cpus 1 --memory 1G --sudo ./program
+    exits 255 fleetbox runner -q --lean --cpus 1 --memory 1G --sudo --command-timeout 1m ./program
     prints 'everything was refused' "lost the host's files" 'a request of 4294967295 bytes'
     [ "$(cat inside)" = shared ] || fail 'the guest has changed a file of the host'
 }

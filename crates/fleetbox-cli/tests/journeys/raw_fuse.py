@@ -5,6 +5,7 @@ import os
 import signal
 import struct
 import subprocess
+from pathlib import Path
 
 # From linux/fuse.h.
 LOOKUP = 1
@@ -56,7 +57,8 @@ def try_to_escape():
 os.kill(relay, signal.SIGSTOP)
 try:
     # Until it has stopped, the relay could take a reply.
-    subprocess.run(["sh", "-c", f"until grep -q 'State:.T' /proc/{relay}/status; do :; done"], cwd="/", check=True)
+    while "(stopped)" not in Path(f"/proc/{relay}/status").read_text():
+        os.sched_yield()
     try_to_escape()
 finally:
     os.kill(relay, signal.SIGCONT)
