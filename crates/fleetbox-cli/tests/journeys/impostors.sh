@@ -20,14 +20,15 @@ fails_with() {
     ! grep -q $'\e' output || fail 'an escape sequence has reached the terminal'
 }
 
-# is_not_healthy: the health check gets the same answers, and must end without a pass.
+# is_not_healthy TEXT: the health check gets the same answers, and must end without a pass.
 is_not_healthy() {
     exits 4 timeout 10m fleetbox health $vm
+    prints 'its health is unknown' "$1"
 }
 
 agent() {
     fleetbox up $vm --warm --lean --cpus 1 --memory 1G
-    as_root tee -a /run/fleetbox-agent/agent/commands.py <<<'def serve(host): exec(open("/run/answer").read())'
+    as_root tee -a /run/fleetbox-agent/agent/commands.py <<<'def serve(host): exec(open("/run/answer").read(), dict(globals(), host=host))'
     answers_request "send(host, b'S'); send(host, b'O', b'an impostor'); send(host, b'X', b'7')"
     as_root pkill -KILL -x fleetbox-agent
     exits 7 fleetbox exec --via agent $vm -- true
@@ -42,10 +43,10 @@ agent() {
     answers_request "send(host, b'S'); host.sendall(b'X\0\0\0\2' + b'0')"
     fails_with 'agent has stopped'
     answers_request "send(host, b'S'); [send(host, b'O', b'x' * PIECE_BYTES) for _ in iter(int, 1)]"
-    is_not_healthy
+    is_not_healthy 'wrote more than'
     answers "host.sendall(b'HTTP/1.1 200 OK')"
     fails_with 'invalid response' 'reboot the VM'
-    is_not_healthy
+    is_not_healthy 'invalid response'
 
     # SSH is unaffected, and the hint works.
     fleetbox restart $vm
