@@ -31,6 +31,7 @@ fn wait_for_coarse_clock(time: SystemTime) {
         if SystemTime::UNIX_EPOCH + since_epoch >= time {
             return;
         }
+        #[expect(clippy::disallowed_methods, reason = "no event announces a tick of the clock")]
         std::thread::sleep(POLL);
     }
 }

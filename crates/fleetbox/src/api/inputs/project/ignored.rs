@@ -287,7 +287,7 @@ fn add_subdirectories(directories: &mut Vec<PathBuf>, is_wanted: impl Fn(&Path) 
     true
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::inputs::ProjectView;
