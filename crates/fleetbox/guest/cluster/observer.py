@@ -1,6 +1,6 @@
 """Reports what this VM notices of the faults: its clocks, its boot, its disks' flushes, and which of its peers it hears.
 
-Each observation sends a numbered UDP beacon to every peer. `src/testing/search/fault_test/witness/` draws the conclusions.
+Each observation sends a numbered UDP beacon to every peer. `src/api/cluster/fault_plan/kinds/` draws the conclusions.
 """
 
 import _socket
