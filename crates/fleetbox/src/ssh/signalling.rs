@@ -19,6 +19,7 @@ use super::{agent, kept, quote};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::outcome::output::ExitStatus;
 use crate::guest;
+use crate::model::agent::Via;
 
 /// How long the script looks for a command's processes. A command that has just started may not show its mark yet.
 const FIND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,7 +70,9 @@ impl CommandMark {
 /// signal, and this returns when they are gone.
 pub(super) async fn send(session: &Session, mark: &CommandMark, signals: &[Signal]) -> Result<()> {
     // The guest agent, which needs no SSH, is tried first, because it runs the script as root without sudo.
-    if let Ok(connection) = agent::dial(session, AGENT_TIMEOUT).await {
+    // Whoever sends commands through the agent may have broken SSH, so a busy agent then gets more time.
+    let agent_timeout = if session.via() == Via::Agent { SCRIPT_TIMEOUT } else { AGENT_TIMEOUT };
+    if let Ok(connection) = agent::dial(session, agent_timeout).await {
         // Once the agent has answered, its result is final. The script may have run, even if this fails.
         let text = script_for_agent(mark, signals);
         let result = agent::script_output(connection, &text, SCRIPT_TIMEOUT).await;

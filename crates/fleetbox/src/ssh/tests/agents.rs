@@ -1,11 +1,13 @@
 //! Tests what only concerns the guest agent: users, remote hosts, and an agent that is missing, lies or floods.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::lab::Lab;
+use crate::ssh::Session;
 use crate::{ErrorKind, Via};
 
 const GREETING: &[u8] = b"H\0\0\0\x011";
@@ -91,4 +93,25 @@ async fn a_command_on_another_host_runs_as_any_user() {
     let error = as_nobody.user("no-such-user").run().await.unwrap_err();
     assert!(error.report().contains("has no user no-such-user"), "{}", error.report());
     assert_eq!(lab.connections(), 0);
+}
+
+/// The lab has no sshd, like a guest that has locked SSH out.
+#[tokio::test]
+async fn a_busy_agent_still_ends_a_command() {
+    let Some(mut lab) = Lab::agent() else { return };
+    let dial = lab.target.agent.dial.clone();
+    lab.target.agent.dial = Arc::new(move || {
+        let connecting = dial();
+        Box::pin(async {
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            connecting.await
+        })
+    });
+    lab.session = Session::new(lab.target.clone()).with_via(Via::Agent);
+
+    let script = format!("echo $$ >{}; exec sleep 100", lab.at("pid"));
+    let mut child = lab.shell(&script).spawn().await.unwrap();
+    lab.written("pid").await;
+    child.kill().await.unwrap();
+    assert!(!lab.lives("pid"));
 }
