@@ -59,7 +59,11 @@ pub(crate) fn check_requests(mut data: &[u8]) -> Vec<u8> {
         let Some((&length, rest)) = data.split_first() else { break };
         let Some((request, rest)) = rest.split_at_checked(length.into()) else { break };
         let length_field = u32::from(length) + 4;
-        guest.send(&[&length_field.to_le_bytes(), request].concat()).unwrap();
+        let request = [&length_field.to_le_bytes(), request].concat();
+        if server::check_request(&request).is_err() {
+            break;
+        }
+        guest.send(&request).unwrap();
         data = rest;
     }
 

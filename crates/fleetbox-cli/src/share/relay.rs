@@ -78,6 +78,7 @@ async fn pass_requests(mut guest: impl AsyncRead + Unpin, server: &UnixDatagram)
         let (start, rest) = buffer[..length].split_at_mut(size_of::<u32>());
         start.copy_from_slice(&length_field.to_le_bytes());
         guest.read_exact(rest).await?;
+        server::check_request(&buffer[..length])?;
         server.send(&buffer[..length]).await?;
     }
 }

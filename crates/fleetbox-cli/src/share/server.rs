@@ -42,7 +42,28 @@ struct FileServer {
     capabilities: InitFlags,
 }
 
-/// Serves the requests that arrive on `socket`, one in each datagram, until one is invalid.
+/// Refuses the request on which `fuser` would panic: a write whose data has another length than it declares.
+pub(super) fn check_request(request: &[u8]) -> io::Result<()> {
+    // From `fuse_in_header` and `fuse_write_in` in linux/fuse.h.
+    const OPCODE_OFFSET: usize = 4;
+    const FUSE_WRITE: usize = 16;
+    const SIZE_OFFSET: usize = 56;
+    const DATA_OFFSET: usize = 80;
+
+    let field = |offset: usize| {
+        let bytes = request.get(offset..)?.first_chunk()?;
+        Some(u32::from_le_bytes(*bytes) as usize)
+    };
+    let data_bytes = request.len().checked_sub(DATA_OFFSET);
+    if field(OPCODE_OFFSET) == Some(FUSE_WRITE) && field(SIZE_OFFSET) != data_bytes {
+        let message = "the guest has sent a write of the wrong size";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(())
+}
+
+/// Serves the requests that arrive on `socket`, one in each datagram, until one is invalid. Each must have passed
+/// [`check_request`].
 pub(super) fn serve(socket: OwnedFd, tree: Tree, owner: GuestOwner) -> io::Result<()> {
     let server = FileServer { tree: Mutex::new(tree), owner, capabilities: InitFlags::empty() };
     // Requests carry the guest's user IDs, so `fuser` must not compare them with this process's. `Tree` limits access.

@@ -18,6 +18,7 @@ use super::scope::{Scope, UnsharedLinks};
 const LOOKUP: u32 = 1;
 const READLINK: u32 = 5;
 const READ: u32 = 15;
+const WRITE: u32 = 16;
 const INIT: u32 = 26;
 const READDIR: u32 = 28;
 const OPCODES: u64 = 54;
@@ -169,6 +170,13 @@ async fn a_request_of_an_impossible_size_ends_the_server() {
         guest.stream.write_u32_le(length).await.unwrap();
         assert_eq!(guest.server.await.unwrap().kind(), std::io::ErrorKind::InvalidData);
     }
+}
+
+#[tokio::test]
+async fn a_write_without_its_data_ends_the_server_without_a_panic() {
+    let mut guest = Guest::connect(Scope::default()).await;
+    guest.send(WRITE, ROOT, &from_the_start(1)).await.unwrap();
+    assert_eq!(guest.server.await.unwrap().kind(), std::io::ErrorKind::InvalidData);
 }
 
 /// xorshift64, so that a failure can be repeated.
