@@ -25,6 +25,8 @@ use super::tree::{NodeInfo, Tree};
 pub(super) const READ_BYTES_MAX: u32 = 128 * 1024;
 /// The kernel requires the guest's buffer for requests to hold a write of this size, although none is ever sent.
 const WRITE_BYTES_MAX: u32 = 4096;
+/// `fuser` overflows a 16-bit count of pages if the guest offers far more than this.
+const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
 /// How long the guest may cache names and attributes, and so how long it may miss a change on the host.
 const CACHE_TIME: Duration = Duration::from_secs(2);
 
@@ -124,6 +126,8 @@ fn kind_of(kind: std::fs::FileType) -> FileType {
 impl Filesystem for FileServer {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         self.capabilities = config.capabilities();
+        // This only fails if the guest has offered less, which then stays in effect.
+        let _ = config.set_max_readahead(READ_AHEAD_BYTES_MAX);
         // `FUSE_AUTO_INVAL_DATA` makes the guest drop the cached pages of a file whose modification time has changed.
         let wanted = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_PARALLEL_DIROPS
