@@ -29,18 +29,14 @@ enum Channel {
 #[derive(Debug, Clone, Copy)]
 enum Victim {
     Command,
-    Process(Role),
+    Holder,
+    Vmm,
     /// The guest's end of the channel.
     GuestProgram,
 }
 
-const VICTIMS: [Victim; 5] = [
-    Victim::Command,
-    Victim::GuestProgram,
-    Victim::Process(Role::Warden),
-    Victim::Process(Role::Holder),
-    Victim::Process(Role::Vmm),
-];
+/// The warden is not among them, because its VMs and their commands go on without it.
+const VICTIMS: [Victim; 4] = [Victim::Command, Victim::GuestProgram, Victim::Holder, Victim::Vmm];
 
 /// Runs one round for each channel and victim. `vm` is a running VM, which is running again afterwards.
 pub(super) async fn run_all(cli: &CampaignCli, vm: &str, rng: &mut fastrand::Rng) -> Outcome<()> {
@@ -107,7 +103,10 @@ impl ChannelRound<'_> {
     async fn kill(&self, vm: &str, command_pid: Option<u32>) -> Outcome<()> {
         let pid = match self.victim {
             Victim::Command => command_pid,
-            Victim::Process(role) => leftovers::find_process(vm, role),
+            // A holder whose warden was killed in an earlier round looks like a warden itself.
+            Victim::Holder => leftovers::find_process(vm, Role::Holder)
+                .or_else(|| leftovers::find_process(vm, Role::Warden)),
+            Victim::Vmm => leftovers::find_process(vm, Role::Vmm),
             Victim::GuestProgram => return self.kill_in_guest(vm).await,
         };
         let pid = pid.ok_or_else(|| Failure::new(format!("{vm} has no such process")))?;
