@@ -53,7 +53,7 @@ FAKE_VARIATIONS = [
 # Any other test that is not ignored runs in the suite `main`.
 ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG + FAKE_VARIATIONS
 # These have one lean guest, which is idle while a fault lasts or a timeout runs out.
-IDLE_JOURNEYS = within("journeys", "a_correct_module_* a_fault_test_sees_* a_fault_test_with_a_long_lived_*")
+IDLE_JOURNEYS = within("journeys", "a_correct_module_* a_fault_test_with_a_long_lived_*")
 
 UNITS_WITH_GUESTS = ["unit/holder::backend::block::guest_disk"]
 LOCAL_SCENARIOS = within("conformance", "hardened guards")
@@ -191,7 +191,7 @@ SUITES = [
         Tests("tests", ["crash_modes", "lost-writes/redis::failed_fsync"], ignored="all", prefix='REDIS_6_0="$tools/redis-6.0"',
               uses=["debian-12-stores", "redis-6.0"]),
     ]),
-    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=70, steps=[
+    Suite("fault-cases", "fault tests with known verdicts", part="images", minutes=100, steps=[
         Tests("tests", ["journeys::with_witnesses"], ignored="all", uses=[*CI_GUESTS, "small-containers", "compose"]),
         Tests("qemu", ["fault_backends"], ignored="all", prefix="on_backend qemu", uses=["default-guest"]),
     ]),

@@ -8,12 +8,23 @@ NETWORK_AND_SERVER=('0s +2s cut node-1 node-2' '2s +2s partition node-1 / node-2
 POWER=('21s +1s power-cut node-1' '21s +1s torn-cut node-2 --seed 1' '22s +1s blackout node-1 node-2' '23s +1s cut-after-ack node-1'
     '24s +1s cut-at-flush node-2 --nth 1')
 
-faults_that_do_nothing() {
-    plan "${NETWORK_AND_SERVER[@]}" "${POWER[@]}" '25s +1s damage node-1 entries --kind truncate'
-    TEST_INERT_FAULTS=1 exits 5 lean './quorum serve correct' --plan plan
+# are_missed OPTION...: every fault of the plan is left out, and the test must name each one.
+are_missed() {
+    TEST_INERT_FAULTS=1 exits 5 lean './quorum serve correct' --plan plan "$@"
     while read -r _ _ kind _; do
         grep -q "\`$kind .*\` had no effect" output || fail "nobody has missed the $kind"
     done <plan
+}
+
+# CI's case.
+two_faults_that_do_nothing() {
+    plan '0s +3s kill node-1' '3s +1s power-cut node-1'
+    are_missed --vms 1
+}
+
+faults_that_do_nothing() {
+    plan "${NETWORK_AND_SERVER[@]}" "${POWER[@]}" '25s +1s damage node-1 entries --kind truncate'
+    are_missed
 }
 
 faults_that_work() {
@@ -26,6 +37,15 @@ lost_member() {
     exits 1 lean './quorum serve gateway,stays-out' --scenarios isolate-leader --recovery-timeout 20s --fresh-servers
     prints 'node-1 had to take part' 'control: a bare majority' 'node-2 leads'
     page_shows 'class="leader"'
+}
+
+# CI's case. The broken store forgets its value when it is restarted.
+single_register() {
+    local options=(--vms 1 --register --fresh-servers --scenarios kill-leader)
+    READ=last exits 1 lean 'rm -f entries; ./quorum serve correct' "${options[@]}"
+    prints 'linearizability violation'
+    READ=last exits 0 lean './quorum serve correct' "${options[@]}"
+    prints 'scenarios: kill-leader'
 }
 
 register() {

@@ -18,6 +18,16 @@ test_aged() {
 AFRAID_OF_JUMPS='& lead() { read -rd . up </proc/uptime; lead=$((EPOCHSECONDS - up)); }; lead; first=$lead
     while sleep 1; do lead; [ $((lead - first)) -lt 15 ] || exit 3; done'
 
+# CI's case: a long-lived client, preloaded forks, a step and parallel runs.
+client_and_step() {
+    local options=(--vms 1 --preload 1100 --interval 100ms --step "$REPLACE")
+    exits 1 test_aged skipped-record "${options[@]}" --scenarios step-rolling
+    prints 'lost writes' 'runs forked from the running cluster: 1'
+    page_shows 'step replace has succeeded'
+    exits 0 test_aged correct "${options[@]}" --jobs 2 --scenarios step-rolling,slow-disk
+    prints 'none of the 2 fault plans failed' 'runs forked from the running cluster: 2'
+}
+
 # Each scenario finds a bug of its own, and passes the correct store. They get as few members as they need.
 one_member() {
     local options=(--vms 1 --interval 300ms --fresh-servers)
@@ -31,10 +41,6 @@ one_member() {
     prints 'in scenario slow-disk' 'signal 14'
     exits 0 test_aged correct "${options[@]}" --jobs 3 --scenarios repeated-kills,kill-in-recovery,slow-disk
     prints 'none of the 3 fault plans failed' 'restarted again after catching up: 2'
-
-    exits 1 test_aged skipped-record --vms 1 --preload 1100 --interval 100ms --step "$REPLACE" --scenarios step-rolling
-    prints 'lost writes' 'runs forked from the running cluster: 1'
-    page_shows 'step replace has succeeded'
 
     exits 1 test_aged "correct $(after_fork 'kill -ABRT $!')" --vms 1 --interval 300ms --scenarios kill-leader
     prints 'a crash in the run without faults' 'died of signal 6'

@@ -1,5 +1,6 @@
 # shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
 # Fault tests of a small Raft in lean guests: three bugs, and then their faults against the correct program.
+# CI leaves out the third bug, and one way to find the second. With the argument `all`, nothing is left out.
 . "$(dirname "$0")/expect.sh"
 
 cc -O1 -static -o kv "$JOURNEYS/kv.c"
@@ -17,16 +18,21 @@ page_shows 'leader of term' 'class="evidence"'
 stored=$(sed -n 's/^to test a fix, add: --plan //p' output)
 grep -v '^# measured' "$stored" >plan
 
-# A printed scenario runs at once if it is given the measurements of that finding.
-for scenario in cut-after-ack leader-last; do
-    { fleetbox fault scenario $scenario && grep '^# measured' "$stored"; } >printed.plan
+# finds_lost_writes SCENARIO: a printed scenario runs at once if it is given the measurements of that finding.
+finds_lost_writes() {
+    { fleetbox fault scenario "$1" && grep '^# measured' "$stored"; } >printed.plan
     exits 1 test_kv no-fsync --plan printed.plan
     prints "lost writes in the given plan, with the finding's measurements"
-done
-prints '--until others-back'
+}
 
-STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
-prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
+finds_lost_writes cut-after-ack
+if [ "${1:-}" = all ]; then
+    finds_lost_writes leader-last
+    prints '--until others-back'
+
+    STORAGE=drop-tail exits 1 test_kv correct --damage log --scenarios damage-lagging
+    prints 'lost writes in scenario damage-lagging' 'the test had' /home/fleetbox/log
+fi
 
 end=$(sed -n 's/.* +\([0-9]*\).* isolate .*/\1/p' plan)
 cat >>plan <<END

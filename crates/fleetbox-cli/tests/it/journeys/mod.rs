@@ -171,43 +171,19 @@ fn named_scenarios_on_a_correct_and_a_broken_systemd_service() {
 #[test]
 #[ignore = "./check --part journeys prepares it"]
 fn a_fault_that_does_nothing_never_passes() {
-    run_with_arguments("fault-cases.sh", &["faults_that_do_nothing"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_misses_a_member_that_never_rejoins() {
-    run_with_arguments("fault-cases.sh", &["lost_member"]);
+    run_with_arguments("fault-cases.sh", &["two_faults_that_do_nothing"]);
 }
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
 fn a_fault_test_of_a_broken_and_a_correct_register() {
-    run_with_arguments("fault-cases.sh", &["register"]);
+    run_with_arguments("fault-cases.sh", &["single_register"]);
 }
 
 #[test]
 #[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_sees_and_can_allow_an_exit() {
-    run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_with_a_long_lived_client_kills_and_slow_disks() {
-    run_with_arguments("fault-load.sh", &["one_member"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn a_fault_test_with_packet_loss_and_steps_on_preloaded_forks() {
-    run_with_arguments("fault-load.sh", &["two_members"]);
-}
-
-#[test]
-#[ignore = "./check --part journeys prepares it"]
-fn clients_in_a_correct_and_a_broken_container() {
-    run_with_arguments("fault-cases.sh", &["compose", "kill-leader", "1"]);
+fn a_fault_test_with_a_long_lived_client_and_a_step() {
+    run_with_arguments("fault-load.sh", &["client_and_step"]);
 }
 
 mod with_modules {

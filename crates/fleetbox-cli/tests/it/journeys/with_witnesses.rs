@@ -105,7 +105,10 @@ fn a_kill_waits_for_a_large_server() {
 #[test]
 #[ignore = "./check --part fault-cases prepares it"]
 fn a_compose_service_that_restarts_itself() {
-    super::run_with_arguments("fault-cases.sh", &["compose", "pause-leader,blackout", "2"]);
+    super::run_with_arguments(
+        "fault-cases.sh",
+        &["compose", "kill-leader,pause-leader,blackout", "3"],
+    );
 }
 
 #[test]
@@ -130,4 +133,46 @@ fn a_log_without_checksums_is_found_and_a_safe_rejoin_passes() {
 #[ignore = "./check --part fault-cases prepares it"]
 fn a_compaction_in_place_is_found_and_one_by_rename_passes() {
     super::run_with_arguments("fault-textbook.sh", &["compaction"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn kills_and_slow_disks_each_find_their_bug() {
+    super::run_with_arguments("fault-load.sh", &["one_member"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn packet_loss_and_steps_on_preloaded_forks() {
+    super::run_with_arguments("fault-load.sh", &["two_members"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn every_kind_of_fault_is_missed_if_it_does_nothing() {
+    super::run_with_arguments("fault-cases.sh", &["faults_that_do_nothing"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn a_register_that_trusts_the_wall_clock_is_found() {
+    super::run_with_arguments("fault-cases.sh", &["register"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn a_member_that_never_rejoins_is_missed() {
+    super::run_with_arguments("fault-cases.sh", &["lost_member"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn an_exit_is_seen_and_can_be_allowed() {
+    super::run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
+}
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn all_three_bugs_of_a_raft_are_found() {
+    super::run_with_arguments("fault-test.sh", &["all"]);
 }
