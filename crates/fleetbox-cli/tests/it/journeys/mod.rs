@@ -189,6 +189,24 @@ fn a_fault_test_with_a_long_lived_client_and_a_step() {
 mod with_modules {
     #[test]
     #[ignore = "./check --part kernel prepares it"]
+    fn a_module_that_never_ran_is_reported() {
+        super::run_with_arguments("kernel-cases.sh", &["unused_modules"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn a_rebuilt_module_replaces_the_old_one_or_fails_the_test() {
+        super::run_with_arguments("kernel-cases.sh", &["rebuilt_modules"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
+    fn a_deliberate_reset_is_no_problem() {
+        super::run_with_arguments("kernel-cases.sh", &["deliberate_resets"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part kernel prepares it"]
     fn a_quiet_console_hides_no_report() {
         super::run_with_arguments("kernel-cases.sh", &["quiet_console"]);
     }
