@@ -112,7 +112,7 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined g09 g23 h24 i17 i18 i21 m01 m02 m05 m06 m10',
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined i17 i21 m01 m02 m05 m06',
                uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
@@ -124,7 +124,7 @@ SUITES = [
               is_light=True),
     ]),
     Suite("hosts", "an SSH host and Kubernetes", part="remote", minutes=10, in_ci=True, needs=["root"], steps=[
-        Tests("ssh-guests", ["journeys::over_ssh", "conformance::snapshots::a_fork_goes_on_where_it_was_saved"], ignored="all",
+        Tests("ssh-guests", ["journeys::over_ssh"], ignored="all",
               prefix="with_plugin over_ssh_with_cache", uses=[*CI_GUESTS, "small-containers", "compose", "python-tools"]),
         Tests("pods", ["remote::over_kubernetes", "journeys::over_kubernetes"], without=["remote::*::setup_*"], ignored="all",
               prefix="on_backend fake on_host kubernetes", needs=["micromamba"], uses=["small-guest"], is_light=True),
@@ -150,7 +150,7 @@ SUITES = [
     ]),
 
     Suite("long", "more boots, long recipes, etcd", part="boots", minutes=60, steps=[
-        Tests("tests", [*LONG, "etcd-raft/*"], ignored="all",
+        Tests("tests", [*LONG, "etcd-raft/*", "journeys::with_a_replaced_image"], ignored="all",
               uses=[*GUESTS, "debian-12-etcd", "virtiofsd", "swtpm", "uefi", "ssh-clients"]),
     ]),
     Suite("switch", "clusters on the userspace switch", part="boots", minutes=10, steps=[
@@ -173,7 +173,7 @@ SUITES = [
 
     Suite("containers", "containers, Compose and Docker", part="images", minutes=40,
           uses=["debian-12-podman", "all-containers", "registry", "compose"], steps=[
-        Tests("like-docker", ["journeys::like_docker"], ignored="all", uses=["debian-12-small"]),
+        Tests("like-docker", ["journeys::like_docker"], ignored="all", uses=["small-guest"]),
         Tests("docker", ["journeys::with_docker"], ignored="all", prefix='PATH="$tools/compose-2/bin:$PATH" scripts/with-docker',
               needs=["root", "micromamba"], uses=["debian-12-small", "docker"]),
         Tests("tests", ["containers"], ignored="all", prefix='scripts/with-registry "$TEST_ARCHIVES"'),

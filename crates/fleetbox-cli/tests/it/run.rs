@@ -132,7 +132,7 @@ fn new_files_come_back(option: &str, first_check: &str) {
     let before = changed_at();
     let mut runner = std::process::Command::new(crate::process::FLEETBOX);
     runner.arg("runner").args(option.split_whitespace()).args(
-        "-q --memory 1G --collect data/. --collect absent --collect own/report target/debug/build/app/36e2/out/test".split(' '),
+        "-q --lean --cpus 1 --memory 1G --collect data/. --collect absent --collect own/report target/debug/build/app/36e2/out/test".split(' '),
     );
     for (name, _) in
         std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("_BIN_EXE_"))

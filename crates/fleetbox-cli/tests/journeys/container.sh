@@ -28,6 +28,9 @@ prints 'app.conf has changed'
 exits 1 up --container-env A=b
 exits 0 fleetbox exec $name true
 
-# This service never starts its SSH server, and the VM's must not answer for it.
-exits 255 fleetbox test "${options[@]}" --container-timeout 1m --health-cmd 'echo | nc 127.0.0.1 22 | grep SSH' -- true
-prints 'health check ended' 'Connection refused'
+# CI leaves this out, because it waits for a minute.
+if [ "${1:-}" = all ]; then
+    # This service never starts its SSH server, and the VM's must not answer for it.
+    exits 255 fleetbox test "${options[@]}" --container-timeout 1m --health-cmd 'echo | nc 127.0.0.1 22 | grep SSH' -- true
+    prints 'health check ended' 'Connection refused'
+fi

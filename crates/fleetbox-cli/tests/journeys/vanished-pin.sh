@@ -43,10 +43,11 @@ FLEETBOX_MIRROR=http://0.0.0.0:$port refuses "uses plain http"
 exits 3 env PATH=/nonexistent FLEETBOX_PINNED_ONLY=1 "$(command -v fleetbox)" image pull debian-12
 prints "unset FLEETBOX_PINNED_ONLY" "fleetbox image import"
 
-exits 0 fleetbox run --cold --memory 1G -- cat /etc/debian_version
-prints "12."
+exits 0 fleetbox image pull debian-12
 [ "$(grep -c "fetching the current image" output)" = 1 ] || fail "the replacement is not mentioned once"
 is_cached || fail "the image is cached elsewhere"
+# The other journeys boot this very disk, which saves a boot here.
+cmp "$raw" "$(fleetbox image pull debian-12 | cut -d ' ' -f 2-)"
 
 requests=$(wc -l <server.log)
 exits 0 fleetbox image pull debian-12
@@ -57,3 +58,8 @@ prints "keeping its replacement"
 [ "$(wc -l <server.log)" -gt "$requests" ] || fail "a refresh did not ask for the pinned image"
 exits 255 env FLEETBOX_PINNED_ONLY=1 fleetbox run -- true
 prints "is no longer published"
+
+if [ "${1:-}" = all ]; then
+    exits 0 fleetbox run --cold --memory 1G -- cat /etc/debian_version
+    prints "12."
+fi

@@ -327,6 +327,12 @@ mod with_debug_kernel {
 mod like_docker {
     #[test]
     #[ignore = "./check --part containers prepares it"]
+    fn the_vms_own_server_makes_no_container_healthy() {
+        super::run_with_arguments("container.sh", &["all"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part containers prepares it"]
     fn compose_services_see_what_they_see_under_docker() {
         super::run_journey("like-docker.sh");
     }
@@ -343,6 +349,14 @@ mod with_other_podman {
     #[ignore = "./check --part podmans prepares it"]
     fn of_debian_13_with_apparmor() {
         super::run_with_arguments("podman-versions.sh", &["debian-13-podman"]);
+    }
+}
+
+mod with_a_replaced_image {
+    #[test]
+    #[ignore = "./check --part long prepares it"]
+    fn the_replacement_boots() {
+        super::run_with_arguments("vanished-pin.sh", &["all"]);
     }
 }
 
