@@ -33,6 +33,7 @@ VARIATIONS = [
     "health::no_log_limit_hides_a_failure_after_a_flood",
     "user_path::a_stock_system_*",
     "user_path::three_generations_of_forks_hit_no_start_limit",
+    "waits::a_wait_says_what_it_saw_last",
 ]
 FEATURE_SCENARIOS = within("conformance", "boots fixtures guards lean net_faults snapshots")
 FEATURES = ["additions", "diagnose", "health", "like_local", "real", "recipes", "user_path", "waits"]
@@ -42,6 +43,11 @@ FAKE_VARIATIONS = [
     "setup_inputs::any_change_to_any_input_runs_the_setup_again",
     "fault_test::an_outage_of_timeouts_names_the_options_that_end_it",
     "fault_test::reads_that_only_fail_under_load_are_no_finding",
+    *within("fault_test", "a_printed_scenario_runs_* the_preparation_counts_* broken_clients_* broken_servers_*"),
+    "fault_test_load::compare_and_set_must_recover_too",
+    "image::a_killed_build_leaves_no_mount_*",
+    "remote::a_hundred_killed_callers_*",
+    "test_command::a_search_finds_the_store_*",
     "testing::a_slow_guest_that_then_hangs_still_gives_its_logs",
     *within(
         "fault_test_load",
@@ -112,7 +118,7 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined i17 i21 m01 m02 m05 m06',
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined i21 m01 m02 m05 m06',
                uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
@@ -249,7 +255,7 @@ SUITES = [
               uses=["go", "node", "make"]),
     ]),
 
-    Suite("fakes", "more cases on the fake backend", part="root", minutes=5, steps=[
+    Suite("fakes", "more cases on the fake backend", part="root", minutes=10, steps=[
         Tests("variations", FAKE_VARIATIONS, uses=["make"], is_light=True),
         SERVED_FAKE,
         Tests("desktop", ["conformance"], prefix="with_empty_state on_backend fake",

@@ -176,3 +176,9 @@ fn an_exit_is_seen_and_can_be_allowed() {
 fn all_three_bugs_of_a_raft_are_found() {
     super::run_with_arguments("fault-test.sh", &["all"]);
 }
+
+#[test]
+#[ignore = "./check --part fault-cases prepares it"]
+fn a_watchdog_may_end_a_paused_service() {
+    super::run_with_arguments("fault-systemd.sh", &["watchdog"]);
+}
