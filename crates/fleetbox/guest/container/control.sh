@@ -48,6 +48,15 @@ copy_pid_file() {
     done
 }
 
+# All of root's podman processes share their locks, which the first one creates after each boot. Any other that starts in
+# that moment fails, so the first one has to run alone.
+create_locks() {
+    [ ! -e /dev/shm/libpod_lock ] || return 0
+    # With a state directory of its own, this leaves nothing that `run` would have to clean up.
+    RUN=$RUN/first
+    pod ps >/dev/null
+}
+
 # The unit's main process.
 run() {
     mkdir -p $RUN
@@ -182,7 +191,7 @@ execute() {
 }
 
 case $1 in
-mount_root | run | terminate | ended | started | healthy | initializing | start) "$1" ;;
+mount_root | create_locks | run | terminate | ended | started | healthy | initializing | start) "$1" ;;
 stop) systemctl stop $UNIT && mkdir -p $RUN && touch $RUN/stopping && rm -f $RUN/died ;;
 # `systemctl enable` would reload systemd, which takes half a minute in an emulated guest.
 enable) ln -sf ../$UNIT $ENABLED && sync ;;

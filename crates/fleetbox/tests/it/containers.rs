@@ -71,7 +71,15 @@ async fn a_container_is_what_its_image_and_its_settings_say(vm: Vm) -> Result<()
 
     // The health check also fails this test if the shutdown counts as the container's death.
     vm.reboot().await?;
-    vm.wait(wait::healthy()).within(RECOVERY).await
+    vm.wait(wait::healthy()).within(RECOVERY).await?;
+
+    // Debian's own podman units fail if they start while another podman is creating the locks.
+    let locks_created: u64 = vm.ssh("stat -c %W /dev/shm/libpod_lock").await?.parse().unwrap();
+    let unit_started =
+        "date +%s -d \"$(systemctl show --value -p InactiveExitTimestamp podman-restart)\"";
+    let unit_started: u64 = vm.ssh(unit_started).await?.parse().unwrap();
+    assert!((1..=unit_started).contains(&locks_created), "{locks_created} {unit_started}");
+    Ok(())
 }
 
 #[test]
