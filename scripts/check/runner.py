@@ -127,9 +127,7 @@ class Run:
                     commit = " and ".join(dict.fromkeys([first_commit, current_commit()]))
                     run.passed = Pass(commit, run.seconds)
                     self.passes.record(run.suite.name, run.passed)
-        # After a failure, its snapshots may be needed to find the cause.
-        if not any(job.failure for job in jobs):
-            trim_added(snapshots_before)
+        trim_added(snapshots_before)
 
     def plan(self, runs: Sequence[SuiteRun]) -> list[Job]:
         """Returns the prerequisites' jobs, and then the steps' in the table's order."""
