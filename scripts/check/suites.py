@@ -59,7 +59,7 @@ FAKE_VARIATIONS = [
 # Any other test that is not ignored runs in the suite `main`.
 ELSEWHERE = FEATURE_SCENARIOS + FEATURES + LONG + FAKE_VARIATIONS
 # These have one lean guest, which is idle while a fault lasts or a timeout runs out.
-IDLE_JOURNEYS = within("journeys", "a_correct_module_* a_fault_test_with_a_long_lived_*")
+IDLE_JOURNEYS = within("journeys", "a_correct_module_* a_fault_test_sees_* a_fault_test_with_a_long_lived_*")
 
 UNITS_WITH_GUESTS = ["unit/holder::backend::block::guest_disk"]
 LOCAL_SCENARIOS = within("conformance", "hardened guards")

@@ -138,11 +138,6 @@ unused_modules() {
         grep ^dummy /proc/modules
         ln -s /usr/src /lib/modules/$(uname -r)/build'
     prints 'no module from'
-
-    # The kernel refuses this module for its unknown symbol, so none of it runs.
-    KBUILD_MODPOST_WARN=1 build refused acme 'extern void acme_missing(void); acme_missing()'
-    exits 0 run --modules refused '! modprobe acme'
-    prints 'no module from'
 }
 
 rebuilt_modules() {

@@ -13,6 +13,11 @@ build replacement loop 'BUG()'
 exits 4 run --modules replacement --command-timeout 3m 'modprobe loop || true'
 prints 'kernel BUG at' replacement/loop.c
 
+# The kernel refuses this module for its unknown symbol, so none of it runs.
+KBUILD_MODPOST_WARN=1 build refused acme 'extern void acme_missing(void); acme_missing()'
+exits 0 run --modules refused '! modprobe acme'
+prints 'no module from'
+
 # An exception without a table of handlers is a triple fault, which resets the machine without a word.
 if [ "$(uname -m)" = x86_64 ]; then
     build reset acme 'static const char empty[10]; asm volatile("cli; lidt %0; int3" : : "m"(empty))'

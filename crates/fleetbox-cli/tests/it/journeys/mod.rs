@@ -186,6 +186,24 @@ fn a_fault_test_with_a_long_lived_client_and_a_step() {
     run_with_arguments("fault-load.sh", &["client_and_step"]);
 }
 
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_misses_a_member_that_never_rejoins() {
+    run_with_arguments("fault-cases.sh", &["lost_member"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn a_fault_test_sees_and_can_allow_an_exit() {
+    run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
+}
+
+#[test]
+#[ignore = "./check --part journeys prepares it"]
+fn clients_in_a_correct_and_a_broken_container() {
+    run_with_arguments("fault-cases.sh", &["compose", "kill-leader", "1"]);
+}
+
 mod with_modules {
     #[test]
     #[ignore = "./check --part kernel prepares it"]

@@ -105,10 +105,7 @@ fn a_kill_waits_for_a_large_server() {
 #[test]
 #[ignore = "./check --part fault-cases prepares it"]
 fn a_compose_service_that_restarts_itself() {
-    super::run_with_arguments(
-        "fault-cases.sh",
-        &["compose", "kill-leader,pause-leader,blackout", "3"],
-    );
+    super::run_with_arguments("fault-cases.sh", &["compose", "pause-leader,blackout", "2"]);
 }
 
 #[test]
@@ -157,18 +154,6 @@ fn every_kind_of_fault_is_missed_if_it_does_nothing() {
 #[ignore = "./check --part fault-cases prepares it"]
 fn a_register_that_trusts_the_wall_clock_is_found() {
     super::run_with_arguments("fault-cases.sh", &["register"]);
-}
-
-#[test]
-#[ignore = "./check --part fault-cases prepares it"]
-fn a_member_that_never_rejoins_is_missed() {
-    super::run_with_arguments("fault-cases.sh", &["lost_member"]);
-}
-
-#[test]
-#[ignore = "./check --part fault-cases prepares it"]
-fn an_exit_is_seen_and_can_be_allowed() {
-    super::run_with_arguments("fault-cases.sh", &["exits_of_servers"]);
 }
 
 #[test]
