@@ -69,14 +69,16 @@ exits_of_servers() {
     plan '0s +1s kill node-1'
     exits 1 lean './quorum serve abort-once & sleep 9999 & wait' --vms 1 --plan plan
     prints 'died of signal 6'
-    # This one daemonizes twice, ignores SIGTERM, and only serves once it is ready.
-    exits 0 lean 'trap "" TERM; (setsid sh -c "sleep 3; touch ready; ./quorum serve abort-once &" &)' --vms 1 --plan plan \
-        --ready 'test -e ready' --allow-exit 134
+    exits 0 lean './quorum serve abort-once' --vms 1 --plan plan --allow-exit 134
     prints 'allowed or explained: 1'
 }
 
 hidden_exits() {
     plan '0s +1s kill node-1'
+    # This one daemonizes twice, ignores SIGTERM, and only serves once it is ready.
+    exits 0 lean 'trap "" TERM; (setsid sh -c "sleep 3; touch ready; ./quorum serve abort-once &" &)' --vms 1 --plan plan \
+        --ready 'test -e ready' --allow-exit 134
+    prints 'allowed or explained: 1'
     # On each restart, something sends the server this signal.
     signal() { echo "[ ! -e entries ] || (sleep 2; pkill -$1 -f '^./quorum serve'; sleep 9999) &"; }
     exits 1 lean "$(signal PIPE) ./quorum serve correct &" --vms 1 --plan plan
