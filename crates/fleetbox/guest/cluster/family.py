@@ -31,8 +31,14 @@ class Process:
         self.gone_since: "float | None" = None
         # Its exit would only be a consequence of something that is known already.
         self.is_excused = False
+        # Whether it had not executed a program of its own yet when `commands` was last updated.
+        self.was_fork = False
 
-    def refresh(self) -> None:
+    def refresh(self, is_fork: bool) -> None:
+        if self.was_fork and not is_fork:
+            # That was its launcher's command line. Keeping it would make later launchers count as the server.
+            self.commands = []
+        self.was_fork = is_fork
         command = processes.command_line(self.pid)
         if command not in (*self.commands, "", AGENT_COMMAND):
             self.commands = [*self.commands[: COMMANDS_MAX - 1], command]
@@ -74,11 +80,10 @@ class Family:
             fields = processes.stat(process.pid)
             if not fields:
                 process.gone_since = process.gone_since or time.monotonic()
-            elif (
-                not int(fields[processes.FLAGS]) & processes.PF_FORKNOEXEC
-                or int(fields[processes.PARENT]) not in self.members
-            ):
-                process.refresh()
+                continue
+            is_fork = bool(int(fields[processes.FLAGS]) & processes.PF_FORKNOEXEC)
+            if not is_fork or int(fields[processes.PARENT]) not in self.members:
+                process.refresh(is_fork)
 
     def living(self) -> "list[int]":
         return [pid for pid, process in self.members.items() if process.gone_since is None]
