@@ -76,8 +76,13 @@ accounts() {
         fleetbox cp vm:/root/.profile . 2>&1 | grep -e --sudo'
     is_testable 'echo Defaults requiretty >/etc/sudoers.d/tty' ''
     is_testable 'echo AllowGroups sudo >>/etc/ssh/sshd_config; systemctl reload ssh' AllowGroups
-    is_testable 'chage -d 0 fleetbox' 'password' '
+    # Each later login fails to start the user's service manager. That counts against a test which logs in itself, but
+    # not against the setup, after which fleetbox tries a login.
+    local expire='chage -d 0 fleetbox; systemctl stop user@1000'
+    is_testable "$expire" 'password'
+    exits 4 in_test '$ROOT sh -ec "'"$expire"'"
         timeout 20 fleetbox exec --via ssh vm -- true 2>&1 | grep -e "--via agent"'
+    prints 'a unit failed: user@1000.service'
     is_testable 'chsh -s /bin/true fleetbox' 'logins: vm: the SSH login ended without running' '
         if fleetbox exec --via ssh vm -- false; then exit 1; fi'
     is_testable 'userdel -f fleetbox; rm -r /etc/pam.d' 'sshd refuses the login'
@@ -164,7 +169,7 @@ ssh_after_a_wait() {
         $ROOT sh -c "mkdir /etc/systemd/system/ssh.service.d; echo f /run/new >/etc/tmpfiles.d/new.conf
             printf \"[Service]\nExecStartPre=sleep 15\n\" >/etc/systemd/system/ssh.service.d/slow.conf
             systemctl reboot" || true
-        fleetbox wait vm --file /run/new
+        fleetbox wait vm --file /run/new --timeout 10m
         fleetbox exec vm -- true'
 }
 

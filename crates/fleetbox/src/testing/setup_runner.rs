@@ -171,6 +171,9 @@ impl Setup {
                     can_be_saved(&before, &fleet.vms()).await
                 })
             });
+        // This comes after the health check, because the login is not the setup's doing, and can cause problems of its
+        // own. For example, `user@.service` fails to start for a user whose password has expired.
+        let failure = failure.or_else(|| runtime.block_on(check_new_logins(&fleet.vms())).err());
         if let Some(failure) = failure {
             let failure = format!("the setup {name} failed in {}: {failure}", plan.name);
             // A cleanup error must not hide the setup's failure.
@@ -251,7 +254,6 @@ async fn can_be_saved(before: &[Vm], now: &[Vm]) -> Result<(), FailureText> {
             state => return Err(FailureText(format!("it left {} {state}", vm.label()))),
         }
     }
-    try_join_all(now.iter().map(check_new_login)).await?;
     // A failed flush only matters to a test that cuts the power, so it prints a note instead of failing the setup.
     join_all(now.iter().map(flush_writes)).await;
     Ok(())
@@ -273,15 +275,19 @@ async fn flush_writes(vm: &Vm) {
     }
 }
 
+async fn check_new_logins(vms: &[Vm]) -> Result<(), String> {
+    try_join_all(vms.iter().map(check_new_login)).await.map(drop)
+}
+
 /// The setup's own connection may have outlived a change that refuses new logins, but each fork needs a new one. That
 /// fails the setup, unless its tests use the guest agent, which runs commands without SSH.
-async fn check_new_login(vm: &Vm) -> Result<(), FailureText> {
+async fn check_new_login(vm: &Vm) -> Result<(), String> {
     let needs_login = vm.session().via() == Via::Ssh;
     let Err(error) = vm.try_new_login().await else { return Ok(()) };
     let problem = format!("{} refuses new SSH logins", vm.label());
     // An account that accepts the login but no command, as after its password has expired, can still be forked.
     if needs_login && error.kind() != ErrorKind::CommandFailed {
-        return Err(FailureText(format!("{problem}, so no test could use it: {}", error.report())));
+        return Err(format!("{problem}, so no test could use it: {}", error.report()));
     }
     let cause =
         error.detail_text().map_or_else(|| error.line(), |detail| detail.replace('\n', " "));
