@@ -28,6 +28,23 @@ remove_nic_without_agent() {
     done
 }
 
+# On Debian 11, a udev rule writes a DHCP configuration for each NIC that ifupdown does not know. If it has done so for
+# the control NIC, networking.service would fail to find that NIC, which is hidden by now.
+remove_ifupdown_fallback() {
+    [ -f /etc/network/interfaces ] || return 0
+    # The rule may still be running.
+    udevadm settle
+    for fallback in /run/network/interfaces.d/*; do
+        name=${fallback##*/}
+        [ ! -e "/sys/class/net/$name" ] || continue
+        grep -qs "^iface $name " "$fallback" || continue
+        # The rule has also started this unit, which needs the configuration in order to stop.
+        systemctl stop "ifup@$name"
+        systemctl reset-failed "ifup@$name" 2>/dev/null
+        rm "$fallback"
+    done
+}
+
 start_agent_with_systemd() {
     [ ! -e $AGENT_DIR ] || return 0
     # This runs before udev has loaded the drivers that the initramfs lacks.
@@ -37,6 +54,7 @@ start_agent_with_systemd() {
         systemctl start fleetbox-agent.service
     fi
     remove_nic_without_agent
+    remove_ifupdown_fallback
     # If this runs after the network is up, NetworkManager may have waited for the control NIC in vain.
     [ ! -d /run/NetworkManager/devices ] || systemctl reset-failed NetworkManager-wait-online.service
 }
