@@ -185,13 +185,13 @@ pub mod __private {
     };
     pub use crate::api::setup_cache::{setup_inputs, setup_snapshot_prefix};
     pub use crate::api::vm::builder::fallback::without_fallback;
-    pub use crate::api::vm::console_from;
     pub use crate::api::vm::copy::{copy_in, copy_out};
     pub use crate::api::vm::keeper::via_of;
     pub use crate::api::vm::keeper::{
         keep_connection, reuse_connection, share_connection, spawn_attached,
     };
     pub use crate::api::vm::programs::{file_relay, guest_script, root_script, script_code};
+    pub use crate::api::vm::{console_from, console_so_far};
     pub use crate::base::env::{HOME, HOST, STRICT, VIA, WARM, is_strict, variables};
     pub use crate::engine::ci_cache::{CiCache, ci_cache};
     pub use crate::engine::doctor::unmet;

@@ -11,7 +11,8 @@ use crate::{Outcome, waits};
 
 pub(super) async fn run(args: Logs) -> Outcome {
     let vm = find_vm(&args.name)?;
-    let bytes = vm.console_log().await?;
+    let mut offset = 0;
+    let bytes = fleetbox::__private::console_so_far(&vm, &mut offset).await?;
     let text = harmless(&bytes);
     let text = match args.tail {
         Some(lines) => last_lines(&text, lines),
@@ -21,7 +22,7 @@ pub(super) async fn run(args: Logs) -> Outcome {
     if written.is_err() || !args.follow {
         return Ok(finish_output(written));
     }
-    follow(&vm, bytes.len() as u64).await
+    follow(&vm, offset).await
 }
 
 /// Prints new output until the VM stops or nobody reads it. `console_from` advances `offset`, and starts over if the

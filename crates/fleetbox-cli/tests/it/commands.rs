@@ -258,6 +258,19 @@ fn following_a_console_ends_with_the_machine() {
 }
 
 #[test]
+fn following_a_console_past_its_limit_repeats_nothing() {
+    const MIB: usize = 1 << 20;
+    let home = Home::new();
+    home.up("web");
+    home.ok(["down", "web"]);
+    let mut log = vec![b'x'; 65 * MIB];
+    log.extend(b"\nlast\n");
+    std::fs::write(home.cluster("web").join("web/console.log"), log).unwrap();
+    let shown = home.ok(["logs", "web", "--follow", "--tail", "1"]);
+    assert!(shown == "last\n", "{} bytes", shown.len());
+}
+
+#[test]
 fn rm_asks_unless_forced_and_forced_may_be_repeated() {
     let home = Home::new();
     home.up("web");

@@ -211,6 +211,14 @@ impl Console {
     }
 }
 
+/// Returns what [`Vm::console_log`] does, and sets `end` to the offset from which [`console_from`] continues. That
+/// offset exceeds the length of the result if the beginning of a large log was skipped.
+pub async fn console_so_far(vm: &Vm, end: &mut u64) -> Result<Vec<u8>> {
+    let tail = vm.read_log_end(LogKind::Console, CONSOLE_BYTES_MAX).await?;
+    *end = tail.end;
+    Ok(tail.bytes)
+}
+
 /// Reads the console from `offset` and advances the offset, for `fleetbox logs --follow`. It skips the beginning of a
 /// large log, which the holder has deallocated.
 pub async fn console_from(vm: &Vm, offset: &mut u64) -> Result<Vec<u8>> {

@@ -25,6 +25,11 @@ impl Vm {
 
     /// Reads the last `bytes_max` bytes of a log, or all of it if it is shorter.
     pub(crate) async fn read_log_tail(&self, log: LogKind, bytes_max: u64) -> Result<Vec<u8>> {
+        Ok(self.read_log_end(log, bytes_max).await?.bytes)
+    }
+
+    /// Like [`Vm::read_log_tail`], but also returns the offset at which the bytes end.
+    pub(super) async fn read_log_end(&self, log: LogKind, bytes_max: u64) -> Result<LogPiece> {
         let mut offset = self.log_length(log).await?.saturating_sub(bytes_max);
         let mut tail = Vec::new();
         // The engine may return less than was requested. The limit also ends the loop for a log that keeps growing.
@@ -33,7 +38,7 @@ impl Vm {
             let bytes = self.log(log, &mut offset, remaining_bytes).await?;
             tail.extend_from_slice(&bytes);
             if bytes.is_empty() || tail.len() as u64 >= bytes_max {
-                return Ok(tail);
+                return Ok(LogPiece { bytes: tail, end: offset });
             }
         }
     }

@@ -55,7 +55,7 @@ use std::sync::{Arc, Mutex, Weak};
 use self::builder::VmBuilder;
 use self::builder::fallback::BackendChoice;
 pub(crate) use self::clock::JUMP_MS_MAX;
-pub use self::console::{Console, console_from};
+pub use self::console::{Console, console_from, console_so_far};
 pub use self::disk::VmDisk;
 use self::info::{State, VmInfo};
 pub use self::network::pass_connection;
