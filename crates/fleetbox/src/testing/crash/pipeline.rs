@@ -149,6 +149,18 @@ struct CrashPipeline<'a, 'c, 'w> {
 
 impl CrashPipeline<'_, '_, '_> {
     async fn run(mut self, first_run: WorkloadRun) -> Result<CrashReport> {
+        if let Err(error) = Box::pin(self.run_stages(first_run)).await {
+            if self.findings.is_empty() {
+                return Err(error);
+            }
+            // The test has failed either way, and returning the error would discard its findings.
+            self.report.warnings.push(CrashWarning::ended_early(&error));
+        }
+        Box::pin(self.findings.finish(self.groups, self.layout, &mut self.report)).await;
+        Ok(self.report)
+    }
+
+    async fn run_stages(&mut self, first_run: WorkloadRun) -> Result<()> {
         self.test.progress.say(
             "running the check on the uncrashed disk and on the disk from before the workload",
         );
@@ -203,9 +215,7 @@ impl CrashPipeline<'_, '_, '_> {
             self.report.limits.clear();
         }
         self.report.blind_spots.extend(self.pool.restarts.blind_spots(self.left_by_setup));
-
-        Box::pin(self.findings.finish(self.groups, self.layout, &mut self.report)).await;
-        Ok(self.report)
+        Ok(())
     }
 
     fn should_continue(&self) -> bool {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::record::WorkloadRun;
 use super::states::is_crash_point;
 use super::{CrashFailure, CrashFinding};
+use crate::base::error::Error;
 use crate::base::words::words;
 use crate::model::crash::{CrashModel, DiskEvent, IoFault};
 use crate::testing::verdict::{ReportOutcome, ReportVerdict, WarningText};
@@ -190,7 +191,8 @@ words! {
         DataElsewhere = "data_elsewhere",
         /// A model was not recorded, or its recording is incomplete or could not be used.
         ModelNotCovered = "model_not_covered",
-        /// The budget ran out before all states, faults or recoveries were checked.
+        /// The budget ran out before all states, faults or recoveries were checked, or an error ended the test after a
+        /// finding.
         Unfinished = "unfinished",
         /// A run of the workload ended before its I/O error.
         FaultNotReached = "fault_not_reached",
@@ -213,6 +215,15 @@ impl CrashWarning {
 
     pub(super) fn text(&self) -> WarningText<'_> {
         WarningText { message: &self.message, hint: &self.hint }
+    }
+
+    /// The warning for an error that ended a test which already had a finding.
+    pub(super) fn ended_early(error: &Error) -> Self {
+        Self::new(
+            CrashWarningKind::Unfinished,
+            format!("an error ended the test, so there may be more findings\n{}", error.report()),
+            "remove the cause of the error, and run the test again",
+        )
     }
 
     /// The warning for a model whose recording failed, or cannot be used.
