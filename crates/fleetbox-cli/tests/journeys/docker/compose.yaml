@@ -25,7 +25,8 @@ services:
     extra_hosts: ["extra:192.0.2.7"]
     secrets: [password]
     volumes: ["./probes:/probes:ro", "./config:/config:ro", {type: tmpfs, target: /emptied}]
-    ulimits: {nofile: {soft: 500, hard: 600}, core: 0}
+    # `nofile` has one value, because runc before 1.1.13 sometimes raises its soft limit to the hard one in `docker exec`.
+    ulimits: {nofile: 600, msgqueue: {soft: 1000, hard: 2000}, core: 0}
     shm_size: 8m
     pids_limit: 99
     pull_policy: never
