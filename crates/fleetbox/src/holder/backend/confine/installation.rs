@@ -51,10 +51,12 @@ pub(super) fn files(program: &Path, found_at: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Whether the program is an ELF binary in its own prefix, and so may locate its libraries through `$ORIGIN`. A wrapper
-/// script does not count, because it runs another program.
-pub(super) fn is_relocatable(program: &Path) -> bool {
-    if qemu_prefix(program).is_none() {
+/// Whether the program is an ELF binary that may locate its libraries through `$ORIGIN`: one in its own prefix, or
+/// under one of the paths that the user has `listed` for the sandbox. A wrapper script does not count, because it runs
+/// another program.
+pub(super) fn is_relocatable(program: &Path, listed: &[PathBuf]) -> bool {
+    let is_listed = listed.iter().any(|path| program.starts_with(path));
+    if !is_listed && qemu_prefix(program).is_none() {
         return false;
     }
     let Ok(mut file) = File::open(program) else { return false };
@@ -95,5 +97,17 @@ mod tests {
         std::fs::create_dir_all(dir.join("share/qemu-kvm")).unwrap();
         let shown = files(&program, &program);
         assert!(shown.contains(&dir.join("lib64")) && !shown.contains(&dir), "{shown:?}");
+    }
+
+    #[test]
+    fn a_binary_in_a_listed_directory_is_relocatable() {
+        let dir = tempfile::tempdir().unwrap();
+        let listed = [dir.path().to_owned()];
+        let program = dir.path().join("qemu-system-x86_64");
+        std::fs::write(&program, ELF_MAGIC).unwrap();
+        assert!(is_relocatable(&program, &listed));
+        assert!(!is_relocatable(&program, &[]));
+        std::fs::write(&program, "#!/bin/sh\n").unwrap();
+        assert!(!is_relocatable(&program, &listed));
     }
 }

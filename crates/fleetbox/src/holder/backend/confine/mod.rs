@@ -149,7 +149,7 @@ pub(super) fn for_vmm(
         confinement.filter = confinement.filter.deny_page_holes();
     }
     if let Files::Root { steps, .. } = &mut confinement.files {
-        if installation::is_relocatable(program) {
+        if installation::is_relocatable(program, &env::vmm_files()) {
             // The dynamic loader resolves `$ORIGIN` through `/proc/self/exe`. The sandbox has no `/proc`, so a plain
             // symlink takes its place.
             steps.extend([c"/proc", c"/proc/self"].map(|dir| RootStep::Dir(dir.into())));
