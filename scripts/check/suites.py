@@ -328,7 +328,7 @@ SUITES = [
         Tests("no-restore", [REFUSED_SAVE], ignored="all", prefix="on_vz no-restore"),
     ]),
 
-    Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=90, needs=["cloud-hypervisor", "x86-64"],
+    Suite("nested", "both VMMs on KVM, in an emulated VM", part="kvm", minutes=130, needs=["cloud-hypervisor", "x86-64"],
           uses=["debian-12", "qemu-sid"], steps=[
         Tests("units", ["unit/holder::backend::cloud_hypervisor"], libtest="nested --units --root --"),
         Tests("cloud-hypervisor",
