@@ -5,7 +5,7 @@
 //! input that makes a target crash, or exceed its time or memory limit.
 
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use crate::failure::{Failure, Outcome};
 use crate::fs;
@@ -45,6 +45,8 @@ struct Finding {
     input: PathBuf,
     /// The target's output.
     log: PathBuf,
+    /// A copy of the target's executable.
+    program: PathBuf,
 }
 
 /// Runs the targets. Returns false if there is a finding.
@@ -54,14 +56,19 @@ pub(crate) fn run(root: &Path, args: &Args) -> Outcome<bool> {
         return Err(Failure::new(format!("no target {unknown}; use one of {}", known.join(", "))));
     }
     let chosen = if args.targets.is_empty() { &known } else { &args.targets };
-    build(root)?;
+    build(root, chosen)?;
+    let outcome = run_and_report(root, chosen, args.minutes);
+    remove_executables(root)?;
+    outcome
+}
 
+fn run_and_report(root: &Path, targets: &[String], minutes: f64) -> Outcome<bool> {
     print_row(["target", "executions", "a second", "coverage", "finding"])?;
     // Each target keeps one core busy.
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut is_clean = true;
-    for batch in chosen.chunks(cores) {
-        for run in run_in_parallel(root, batch, args.minutes) {
+    for batch in targets.chunks(cores) {
+        for run in run_in_parallel(root, batch, minutes) {
             let run = run?;
             is_clean &= run.finding.is_none();
             print_result(&run)?;
@@ -85,18 +92,34 @@ fn host_triple() -> String {
     format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
 }
 
-/// The path of a built target, relative to the workspace.
-fn executable(target: &str) -> String {
-    format!("target/fuzz/{}/release/{target}", host_triple())
+fn executable(root: &Path, target: &str) -> PathBuf {
+    root.join(format!("target/fuzz/{}/release/{target}", host_triple()))
 }
 
-fn build(root: &Path) -> Outcome<()> {
+/// A cargo command for the workspace in `fuzz/`.
+fn cargo(root: &Path, subcommand: &str) -> Command {
     let mut cargo = process::command("cargo");
     // The option that enables the sanitizer is unstable, although the stable compiler ships its runtime.
     cargo.env("RUSTC_BOOTSTRAP", "1").env("RUSTFLAGS", RUSTFLAGS);
-    cargo.current_dir(root.join("fuzz")).args(["build", "--locked", "--release", "--bins"]);
+    cargo.current_dir(root.join("fuzz")).args([subcommand, "--locked", "--release"]);
     cargo.args(["--target", &host_triple(), "--target-dir"]).arg(root.join("target/fuzz"));
-    process::run(&mut cargo)?;
+    cargo
+}
+
+fn build(root: &Path, targets: &[String]) -> Outcome<()> {
+    print_line("building the targets, which takes half an hour the first time")?;
+    let mut build = cargo(root, "build");
+    for target in targets {
+        build.args(["--bin", target]);
+    }
+    process::run(&mut build)?;
+    Ok(())
+}
+
+/// Each executable takes 300 MB, and is linked again in seconds. The instrumented libraries stay, because they are
+/// slow to compile.
+fn remove_executables(root: &Path) -> Outcome<()> {
+    process::run(cargo(root, "clean").args(["--package", "fleetbox-fuzz"]))?;
     Ok(())
 }
 
@@ -126,7 +149,8 @@ fn run_target(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
 
     // libFuzzer reads all corpus directories, but only adds inputs to the first. So the committed corpus stays
     // unchanged.
-    let mut fuzzer = process::command(root.join(executable(target)));
+    let program = executable(root, target);
+    let mut fuzzer = process::command(&program);
     fuzzer.arg(&growing_corpus).arg(root.join("fuzz/corpus").join(target));
     fuzzer.args([
         format!("-max_total_time={}", (minutes * 60.0).ceil()),
@@ -143,8 +167,11 @@ fn run_target(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
         fuzzer.output().map_err(Failure::context(format!("cannot run the target {target}")))?;
 
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let finding =
-        if output.status.success() { None } else { Some(save_finding(&stderr, &findings_dir)?) };
+    let finding = if output.status.success() {
+        None
+    } else {
+        Some(save_finding(&program, &stderr, &findings_dir)?)
+    };
     Ok(FuzzRun {
         target: target.to_owned(),
         executions: parse_statistic(&stderr, "stat::number_of_executed_units:"),
@@ -154,15 +181,17 @@ fn run_target(root: &Path, target: &str, minutes: f64) -> Outcome<FuzzRun> {
     })
 }
 
-/// Saves the output of a failed run, and finds the file in which libFuzzer has saved the input.
-fn save_finding(stderr: &str, findings_dir: &Path) -> Outcome<Finding> {
+/// Saves the executable and the output of a failed run, and finds the file in which libFuzzer has saved the input.
+fn save_finding(executable: &Path, stderr: &str, findings_dir: &Path) -> Outcome<Finding> {
+    let program = findings_dir.join("last-program");
+    fs::copy(executable, &program)?;
     let log = findings_dir.join("last.log");
     fs::write(&log, stderr)?;
     let input = match stderr.lines().find_map(|line| line.split_once("Test unit written to ")) {
         Some((_, path)) => PathBuf::from(path.trim()),
         None => log.clone(),
     };
-    Ok(Finding { input, log })
+    Ok(Finding { input, log, program })
 }
 
 /// Returns the number on the last line that begins with `label`, or 0.
@@ -191,7 +220,7 @@ fn print_result(run: &FuzzRun) -> Outcome<()> {
         &input,
     ])?;
     if let Some(finding) = &run.finding {
-        let program = executable(&run.target);
+        let program = finding.program.display();
         let log = finding.log.display();
         print_line(&format!("to reproduce it: {program} {input}; its output is in {log}"))?;
     }
