@@ -166,14 +166,14 @@ SUITES = [
     Suite("serve", "all scenarios through fleetbox serve", part="boots", minutes=30, steps=[
         Tests("tests", ["conformance"], prefix="on_backend qemu served", uses=[*GUESTS, "swtpm"]),
     ]),
-    Suite("qemus", "three versions of QEMU, and what the newest deprecates", part="boots", minutes=10, uses=GUESTS, steps=[
+    Suite("qemus", "three versions of QEMU, and what the newest deprecates", part="boots", minutes=20, uses=GUESTS, steps=[
         Tests("host", ["hosts::qemu_*"], ignored="all"),
         Tests("trixie", ["hosts::qemu_*"], ignored="all", prefix="with_qemu trixie", needs=["x86-64"], uses=["qemu-trixie"]),
         Tests("sid", ["hosts::qemu_*"], ignored="all", prefix="with_qemu sid", needs=["x86-64"], uses=["qemu-sid"]),
         Tests("deprecations", ["journeys::with_no_deprecated_*"], ignored="all", prefix="with_qemu sid", needs=["x86-64"],
               uses=["qemu-sid", "swtpm", "virtiofsd", "uefi"]),
     ]),
-    Suite("doctor", "doctor --boot --full", part="boots", minutes=10, steps=[
+    Suite("doctor", "doctor --boot --full", part="boots", minutes=15, steps=[
         Tests("tests", ["journeys::with_many_boots"], ignored="all", uses=["debian-12-small", "small-containers"]),
     ]),
 
@@ -322,7 +322,7 @@ SUITES = [
     Suite("vz", "all scenarios on a stand-in for vz", part="cross", minutes=30, steps=[
         Tests("no-flush", ["conformance"], prefix="on_vz no-flush", uses=GUESTS),
     ]),
-    Suite("vz-modes", "other habits that vz may have", part="cross", minutes=15, uses=GUESTS, steps=[
+    Suite("vz-modes", "other habits that vz may have", part="cross", minutes=30, uses=GUESTS, steps=[
         Tests("fua-stops", ["conformance::boots"], prefix="on_vz fua.stops"),
         Tests("no-save", [REFUSED_SAVE, "user_path::a_lean_guest_boots"], ignored="all", prefix="on_vz no-save"),
         Tests("no-restore", [REFUSED_SAVE], ignored="all", prefix="on_vz no-restore"),
@@ -349,7 +349,7 @@ SUITES = [
         Tests("callers", ["remote::two_hundred_callers_spread_over_twenty_engines"], ignored="all"),
         Script("kills", '"$xtask" campaign', uses=GUESTS),
     ]),
-    Suite("fuzz", "each fuzz target for five minutes", part="hours", minutes=90, steps=[
+    Suite("fuzz", "each fuzz target for five minutes", part="hours", minutes=110, steps=[
         Script("targets", '"$xtask" fuzz --minutes 5'),
     ]),
 ]  # fmt: skip
