@@ -256,10 +256,8 @@ fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
         (PlanKind::Partition, words) => {
             // Spaces around `/` and `,` are optional, so the word boundaries do not mark the groups.
             let line = words.join(" ");
-            let members = |group: &str| {
-                group.split([',', ' ']).filter(|vm| !vm.is_empty()).map(name).collect()
-            };
-            PlannedFault::Partition { groups: line.split('/').map(members).collect() }
+            let groups = line.split('/').map(|group| member_list(&[group])).collect();
+            PlannedFault::Partition { groups }
         }
         (PlanKind::ClockJump, [vm, by @ ..]) => match parse_options(by)?[..] {
             [("--by", by)] => {
@@ -296,9 +294,10 @@ fn parse_fault(kind: PlanKind, words: &[&str]) -> Result<PlannedFault> {
     })
 }
 
-/// Parses member names that are separated by spaces or commas.
+/// Parses member names that are separated by spaces, commas or both.
 fn member_list(words: &[&str]) -> Vec<String> {
-    words.iter().flat_map(|word| word.split_terminator(',')).map(str::to_owned).collect()
+    let names = words.iter().flat_map(|word| word.split([',', ' ']));
+    names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 fn parse_damage(vm: &str, pattern: &str, options: &[(&str, &str)]) -> Result<PlannedFault> {

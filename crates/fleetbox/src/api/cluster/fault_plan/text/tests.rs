@@ -85,6 +85,7 @@ fn what_is_wrong_is_said_with_its_line() {
         ("1s +2s damage a log --kind melt", "not a kind of damage"),
         ("1s +2s cut-at-flush a --nth 0", "flush number 0"),
         ("1s +2s cut-at-flush --nth 1", "has no members"),
+        ("1s +2s blackout ,", "has no members"),
         ("1s +2s cut-after-ack a --nth 1", "unknown cut-after-ack option"),
         ("1s +2s isolate ../a", "../a"),
     ] {
@@ -92,6 +93,16 @@ fn what_is_wrong_is_said_with_its_line() {
         assert!(error.message().contains("line 3"), "{line}: {}", error.report());
         assert!(error.causes().concat().contains(said), "{line}: {}", error.report());
         assert!(error.hint_text().is_some(), "{line}: {}", error.report());
+    }
+}
+
+#[test]
+fn every_list_of_members_allows_spaces_around_its_commas() {
+    for fault in ["blackout", "cut-at-flush", "cut-after-ack", "partition c /"] {
+        let parse = |list| format!("1s +2s {fault} {list}").parse::<FaultPlan>().unwrap();
+        for list in ["a,b", "a, b", "a ,b", "a , b"] {
+            assert_eq!(parse(list), parse("a b"), "{fault} {list}");
+        }
     }
 }
 
