@@ -14,6 +14,7 @@ import table
 from count import Count, print_details
 from jobs import Job, run_jobs
 from passes import current_commit
+from runner import Run
 from rust_tests import RustJob
 from selection import RustTest, lint
 from snapshots import Snapshot, beyond_limit
@@ -102,6 +103,38 @@ def test_a_step_that_mostly_waits_runs_beside_the_others(tmp_path, monkeypatch, 
 
 
 @on_linux
+@pytest.mark.parametrize("has_company", [True, False])
+def test_a_step_only_gives_way_to_other_suites_and_its_follower_waits_for_it(tmp_path, monkeypatch, has_company):
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setenv("CHECK_TARGET", str(tmp_path))
+
+    def look(name):
+        return f'(ps -o cls=,sid= -p $$; cat /proc/self/autogroup || echo "nice 19") >"$target/{name}"'
+
+    steps = [
+        table.Script("spare", look("spare"), uses_build=False, uses_spare_time=True),
+        table.Script("follower", look("follower"), uses_build=False, after=["spare"]),
+    ]
+    suites = [table.Suite("lints", "", part="all", minutes=1, steps=steps)]
+    if has_company:
+        suites.append(table.Suite("other", "", part="all", minutes=1, steps=[table.Script("step", "true")]))
+    run = Run(
+        table.Table(suites, tools={"build": table.Prerequisite()}), suites, tmp_path, tmp_path, only=[], resumes=False
+    )
+    jobs = run.plan(run.suites)
+    assert jobs[1].after == [jobs[0]]
+    assert not any(job.failure for job in run_jobs(jobs, 1, tmp_path))
+
+    spare, follower = ((tmp_path / name).read_text().split() for name in ("spare", "follower"))
+    assert follower[1] == str(os.getsid(0))
+    if has_company:
+        assert (spare[0], spare[-1]) == ("IDL", "19")
+        assert spare[1] != follower[1]
+    else:
+        assert spare == follower
+
+
+@on_linux
 def test_what_has_not_run_does_not_pass(tmp_path):
     (tmp_path / "tool").write_text("false")
     assert SmallCheck(tmp_path, "--part=third").ends(1, ["tool"]) == {"third": "FAILED: third"}
@@ -182,6 +215,8 @@ def test_the_table_has_every_name_that_it_uses_or_has_offered():
         assert TABLE.find(suite.name) == [suite]
         assert len({step.name for step in suite.steps}) == len(suite.steps) > 0
         assert all(name in TABLE.needs for step in suite.steps for name in suite.needs_of(step))
+        for index, step in enumerate(suite.steps):
+            assert set(step.after) <= {earlier.name for earlier in suite.steps[:index]}
     used = TABLE.prerequisites([name for suite in TABLE.suites for name in suite.all_prerequisites()])
     assert set(used) == {*TABLE.images, *TABLE.tools}
     for name in "journeys remote boots images root kubernetes cross kvm history hours slow likenesses crash".split():

@@ -32,9 +32,13 @@ class Job:
         self.log = reports / f"{name}.log"
         self.junit = reports / f"{name}.xml"
         self.mostly_waits = False
+        self.uses_spare_time = False
         self.has_ended = False
         self.failure: str | None = None
         self.seconds = 0.0
+
+    def needs_a_core(self) -> bool:
+        return not (self.mostly_waits or self.uses_spare_time)
 
     def prepare(self) -> None:
         """Called when all jobs in `after` have passed."""
@@ -57,10 +61,13 @@ class RunningJob:
         self.scratch = tempfile.mkdtemp(prefix="", dir=scratch)
         job.prepare()
         variables = {**os.environ, "CHECK_SCRATCH": self.scratch, "CHECK_JUNIT": str(job.junit)}
+        command = f"lower_priority; {job.command}" if job.uses_spare_time else job.command
         # A pipe would stay open for as long as any daemon that has inherited it.
         with job.log.open("ab") as log:
             self.shown_bytes = log.tell()
-            self.process = subprocess.Popen(shell(job.command), stdout=log, stderr=log, env=variables)
+            self.process = subprocess.Popen(
+                shell(command), stdout=log, stderr=log, env=variables, start_new_session=job.uses_spare_time
+            )
 
     def poll(self) -> None:
         code = self.process.poll()
@@ -87,7 +94,7 @@ def run_jobs(jobs: Sequence[Job], at_once: int, scratch: Path) -> Iterator[Job]:
     running: list[RunningJob] = []
     while waiting or running:
         for job in list(waiting):
-            has_room = job.mostly_waits or sum(not it.job.mostly_waits for it in running) < at_once
+            has_room = not job.needs_a_core() or sum(it.job.needs_a_core() for it in running) < at_once
             if failed := [earlier.name for earlier in job.after if earlier.failure]:
                 waiting.remove(job)
                 job.end(f"it cannot run without {failed[0]}")

@@ -141,9 +141,11 @@ class Run:
             return [jobs[name] for name in needed]
 
         for run in runs:
+            step_jobs: dict[str, Job] = {}
             for step in run.steps:
                 name = f"{run.suite.name}.{step.name}"
                 after = jobs_for(run.suite.prerequisites_of(step))
+                after += [step_jobs[earlier] for earlier in step.after if earlier in step_jobs]
                 if isinstance(step, Script):
                     job = Job(name, step.command, after, self.reports)
                 else:
@@ -152,6 +154,8 @@ class Run:
                         name, after, self.reports, step=step, table=self.table, only=only, in_ci=run.suite.in_ci
                     )
                 job.mostly_waits = step.mostly_waits
+                job.uses_spare_time = step.uses_spare_time and len(runs) > 1
+                step_jobs[step.name] = job
                 run.jobs.append(job)
         jobs_for(self.prefetched)
         return [*jobs.values(), *(job for run in runs for job in run.jobs)]

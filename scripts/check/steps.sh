@@ -35,6 +35,13 @@ unset FLEETBOX_BACKEND FLEETBOX_NETWORK CONFORMANCE_IMAGE SCENARIO
 # left_out WHAT WHY: notes what is not done. count.py repeats these lines at the end.
 left_out() { echo "left out: $1: $2"; }
 
+# Leaves this job only the processor time that nothing else wants. The job must have a session of its own: with autogroups,
+# Linux first divides the time between sessions, and a process's priority only counts within its session.
+lower_priority() {
+    chrt --idle --pid 0 $$ || true
+    [ ! -e /proc/self/autogroup ] || echo 19 >/proc/self/autogroup || true
+}
+
 has_kvm() { "$fleetbox" doctor -o json | tr -d ' \n' | grep '"name":"kvm","verdict":"good"' >/dev/null; }
 
 # Without the tests, cargo would compile the library with other features.

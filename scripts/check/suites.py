@@ -88,8 +88,9 @@ SCRIPTS = Script(
 # Steps start in this order, as soon as their prerequisites are there.
 SUITES = [
     Suite("lints", "lints, docs, the releases' API", part="lints", minutes=10, in_ci=True, steps=[
-        # These three would only wait for each other's lock on the build directory.
-        Script("rust", 'check_code; check_documentation; "$xtask" releases check'),
+        Script("rust", "check_code; check_documentation", uses_spare_time=True),
+        # It runs programs that have timeouts. Beside `rust`, it would only wait for the lock on the build directory.
+        Script("releases", '"$xtask" releases check', after=["rust"]),
         TERMS,
         SOURCES,
         Script("book", "check_book", uses_build=False),

@@ -36,6 +36,10 @@ class Step:
     uses_build: bool = True
     # It leaves its core idle for most of its time, so it does not count among the steps that run at once.
     mostly_waits: bool = False
+    # It has no deadlines, so beside other suites it only gets the processor time that they leave unused.
+    uses_spare_time: bool = False
+    # The names of earlier steps of its suite that must pass before it starts, if they run at all.
+    after: Sequence[str] = ()
 
 
 @dataclass
