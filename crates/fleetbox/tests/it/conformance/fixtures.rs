@@ -119,12 +119,6 @@ fn here(program: &str) -> Command {
     Command::new(program)
 }
 
-#[test]
-fn what_the_host_has_is_there() -> Result<()> {
-    let files = HostFiles::new();
-    files.test("fixtures::same").run(async |vm: Vm| is_as_on_the_host(&files, &vm).await)
-}
-
 async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
     let has_guest = has_guest(vm).await?;
     // In the guest the outer fixture has a directory for the inner one. The host gets it only for the comparison.
@@ -151,7 +145,9 @@ async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
 
 #[test]
 fn on_one_fork() -> Result<()> {
-    HostFiles::new().test("fixtures::on_one_fork").run(async |vm: Vm| {
+    let files = HostFiles::new();
+    files.test("fixtures::on_one_fork").run(async |vm: Vm| {
+        is_as_on_the_host(&files, &vm).await?;
         Scenarios::on(&vm)
             .then(cpus_memory_and_disk_are_as_asked)
             .then(nobody_writes_to_it)
