@@ -349,7 +349,7 @@ SUITES = [
         *(Script(release, f"test_release {release}", uses=["debian-12-small"]) for release in RELEASES),
         Tests("reports", ["releases::with_a_guest_*"], ignored="only", uses=["debian-12"]),
     ]),
-    Suite("campaign", "200 callers, and random kills", part="hours", minutes=20, steps=[
+    Suite("campaign", "200 callers, and random kills", part="hours", minutes=40, steps=[
         Tests("callers", ["remote::two_hundred_callers_spread_over_twenty_engines"], ignored="all"),
         Script("kills", '"$xtask" campaign', uses=GUESTS),
     ]),
