@@ -27,12 +27,10 @@ SLOW = [
 # Variations on features that CI already takes to a real guest.
 VARIATIONS = [
     *within("recipes", "cases commands first unit waiting"),
-    *within("conformance::clusters", "a_destroyed_cluster_is_gone a_partition_splits_it_in_two"),
+    "conformance::clusters::a_partition_splits_it_in_two",
     "conformance::lean::its_forks_make_a_cluster_and_revert",
-    "conformance::machine::a_fork_has_its_timers_although_all_python_is_killed",
     "conformance::snapshots::a_cluster_of_one_golden_snapshot_has_its_addresses",
     "conformance::snapshots::a_fork_goes_on_where_it_was_saved",
-    "health::a_panic_is_found_on_the_console_of_a_dead_guest",
     "health::no_log_limit_hides_a_failure_after_a_flood",
     "user_path::a_stock_system_*",
     "user_path::three_generations_of_forks_hit_no_start_limit",
