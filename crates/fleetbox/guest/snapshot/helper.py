@@ -20,6 +20,7 @@ FREEZER = "/sys/fs/cgroup/user.slice/cgroup.freeze"
 # The guest agent's commands, and its network namespace (agent/link.py).
 AGENT_FREEZER = "/sys/fs/cgroup/fleetbox-agent.service/cgroup.freeze"
 AGENT_NAMESPACE = "/run/fleetbox-agent/net"
+SESSION_GROUPS = "/sys/fs/cgroup/user.slice/user-*.slice/session-*.scope/cgroup.procs"
 JOURNAL = "/run/systemd/journal/io.systemd.journal"
 JOURNALCTL = "/bin/journalctl"
 # The additions to files of systemd-networkd (systemd.network(5)).
@@ -484,6 +485,16 @@ def mount(ask):
     return {"failed": None}
 
 
+def join_session() -> None:
+    """Moves this process into the group of an SSH login, for keep_session. What the agent starts is in none."""
+    if "/session-" in read("/proc/self/cgroup"):
+        return
+    for group in glob.glob(SESSION_GROUPS):
+        if any(read("/proc/%s/comm" % pid).startswith("sshd") for pid in read(group).split()):
+            tell([group], "0")
+            return
+
+
 def keep_session():
     """Stays in the login's group until the waiter ends. Ten seconds after a user's last session systemd
     ends that user's manager, and each restored machine's first login would wait for a new one."""
@@ -651,6 +662,8 @@ try:
         sockets(sock_diag(), family)
 except OSError:
     pass
+# The host ends its login as soon as the helper waits. If this fails, a fork's first login is only slower.
+attempt((join_session,))
 if os.fork():
     print("waits", flush=True)
     os._exit(0)

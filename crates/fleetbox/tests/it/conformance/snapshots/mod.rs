@@ -66,21 +66,28 @@ async fn two_of_one_golden_snapshot_are_two(first: Vm) -> Result<()> {
             its_clock_is_right(vm).await?;
             is_whole(vm).await?;
         }
-        the_users_systemd_ran_at_the_save(&first, &second).await?;
+        a_saved_session_outlasts_the_helpers_work(&first, &second).await?;
     }
     second.destroy().await
 }
 
-/// Starting the user's systemd again would cost a fork's first login more time than everything else.
-///
-/// Like any machine, a fork stops that systemd if nobody logs in for ten seconds, which happens on a slow host. So this
-/// looks at the journal entries that both forks have, which are those from before the save.
-async fn the_users_systemd_ran_at_the_save(first: &Vm, second: &Vm) -> Result<()> {
-    let entries = "sudo journalctl -q -o short-monotonic _PID=1 UNIT=user@$(id -u).service";
+/// systemd stops a user's manager ten seconds after that user's last session. On a slow host, a fork's first login
+/// comes later than that, and starting the manager again costs more than everything else. So a session from before the
+/// save must last until the helper has done its work, which includes the restart of journald.
+async fn a_saved_session_outlasts_the_helpers_work(first: &Vm, second: &Vm) -> Result<()> {
+    let entries = "sudo journalctl -q -o short-monotonic --no-hostname _PID=1";
     let (one, other) = tokio::try_join!(first.ssh(entries), second.ssh(entries))?;
-    let shared = one.lines().zip(other.lines()).take_while(|(one, other)| one == other);
-    let last = shared.last().map(|(entry, _)| entry);
-    assert!(last.is_some_and(|entry| entry.contains(": Started ")), "{one}\n\n{other}");
+    // The entries that both forks have are those from before the save.
+    let saved = one.lines().zip(other.lines()).take_while(|(one, other)| one == other);
+    let mut saved_logins = saved.filter(|(entry, _)| entry.contains("Started session-")).peekable();
+    assert!(saved_logins.peek().is_some(), "{one}\n\n{other}");
+    let (during_the_work, _) =
+        one.rsplit_once("systemd-journald.service: Deactivated").expect(&one);
+    let outlasts = |(entry, _): (&str, &str)| {
+        let scope = entry.split(' ').find(|word| word.starts_with("session-")).unwrap();
+        !during_the_work.contains(&format!("{scope}: Deactivated"))
+    };
+    assert!(saved_logins.any(outlasts), "{one}");
     Ok(())
 }
 
