@@ -60,6 +60,17 @@ temporary_firewall() {
         $ROOT sh -c "iptables -P INPUT DROP; timeout 20 tail -f /dev/null; iptables -P INPUT ACCEPT"'
 }
 
+# A command's sshd stands still for 40 s. Each connection that checks the port starts another sshd.
+busy_sshd() {
+    local pause='pkill -STOP -u "$USER" sshd; sleep 40; pkill -CONT -u "$USER" sshd'
+    local count='journalctl -q --since "@$0" --grep "^Connection closed by" | wc -l'
+    exits 0 fleetbox test -- sh -ec 'began=$(fleetbox ssh vm date +%s); fleetbox ssh vm "$0"; $ROOT sh -c "$1" $began' \
+        "$pause" "$count"
+    local connections
+    connections=$(tail -n 1 output)
+    ((connections >= 1 && connections <= 5)) || fail "the port was checked $connections times"
+}
+
 setup_without_the_option() {
     local setup='$ROOT sh -ec "echo Port 2222 >>/etc/ssh/sshd_config; systemctl restart ssh"'
     exits 255 fleetbox test --setup "$setup" -- true

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::session::Session;
 use super::{agent, output, quote};
+use crate::base::backoff::Backoff;
 use crate::base::env;
 use crate::base::error::{Error, ErrorKind};
 use crate::guest;
@@ -17,8 +18,9 @@ use crate::model::address::{HOST, SSH_PORT};
 /// The hint for every error that the guest agent would avoid.
 pub const AGENT_HINT: &str = "to reach the guest without SSH, use `--via agent` (`via = \"agent\"` in a test's \
     options, or FLEETBOX_VIA=agent)";
-/// The time between two pings while a command runs.
-const PING_INTERVAL: Duration = Duration::from_secs(3);
+/// The time between two pings while a command runs. It grows while sshd is busy, because each unanswered ping is
+/// followed by a connection, for which the guest starts another sshd.
+const PING_INTERVAL: Backoff = Backoff::from_millis(3_000, 12_000);
 /// How long sshd may take to answer a ping, and the guest's kernel to accept a connection, before the agent is asked.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// This is short, so that an error is not delayed much if the agent is gone too.
@@ -155,9 +157,14 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
     if env::guest_silence().is_ok_and(|silence| silence.is_some()) {
         return std::future::pending().await;
     }
+    let mut interval = PING_INTERVAL;
     loop {
-        tokio::time::sleep(PING_INTERVAL).await;
-        if !session.is_connected() || !is_blocked(session).await {
+        interval.pause().await;
+        let state = if session.is_connected() { probe(session).await } else { SshState::Fine };
+        if state != SshState::Busy {
+            interval = PING_INTERVAL;
+        }
+        if state != SshState::Blocked {
             continue;
         }
         // The port accepts no connection, so the block is in the network rather than in the login.
@@ -167,7 +174,7 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
             continue;
         };
         // The block may have ended just before the agent looked.
-        if is_blocked(session).await {
+        if probe(session).await == SshState::Blocked {
             // All other commands on these connections are stuck too, so make them fail with the same cause.
             session.abort_connections(&cause);
             let error =
@@ -177,10 +184,18 @@ pub(super) async fn watch(session: &Session, label: &str) -> Error {
     }
 }
 
-/// Whether sshd ignores pings and its port also accepts no connection. Pings alone are not enough: a busy sshd is
-/// silent too, but the guest's kernel still accepts connections for it.
-async fn is_blocked(session: &Session) -> bool {
-    let Some(target) = session.target() else { return false };
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SshState {
+    /// sshd answers pings, or there is no connection to watch.
+    Fine,
+    /// sshd ignores pings, but the guest's kernel still accepts connections for it.
+    Busy,
+    /// sshd ignores pings, and its port accepts no connection.
+    Blocked,
+}
+
+async fn probe(session: &Session) -> SshState {
+    let Some(target) = session.target() else { return SshState::Fine };
     let port_accepts = async {
         // An extra connection leaves an entry in sshd's log. Most pings are answered at once, so wait for that first.
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
@@ -189,9 +204,9 @@ async fn is_blocked(session: &Session) -> bool {
         }
     };
     tokio::select! {
-        () = session.sshd_answers() => false,
-        () = port_accepts => false,
-        () = tokio::time::sleep(SILENCE_TIMEOUT) => true,
+        () = session.sshd_answers() => SshState::Fine,
+        () = port_accepts => SshState::Busy,
+        () = tokio::time::sleep(SILENCE_TIMEOUT) => SshState::Blocked,
     }
 }
 

@@ -9,6 +9,12 @@ fn a_temporary_firewall_is_waited_for() {
 
 #[test]
 #[ignore = "./check --part lockouts prepares it"]
+fn a_busy_sshd_gets_few_connections() {
+    super::run_with_arguments("lockout.sh", &["busy_sshd"]);
+}
+
+#[test]
+#[ignore = "./check --part lockouts prepares it"]
 fn a_setup_that_moves_sshd_is_not_cached() {
     super::run_with_arguments("lockout.sh", &["setup_without_the_option"]);
 }
