@@ -78,7 +78,8 @@ check_dependencies() {
 }
 
 check_documentation() {
-    # Without --lib, cargo would check the library once more, only to document xtask.
-    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps --lib
+    # Without --lib, cargo would check the library once more, only to document xtask. --examples turns on the features of
+    # the dev-dependencies, as clippy has them. Without it, cargo would check many dependencies again.
+    RUSTDOCFLAGS='-D warnings' cargo doc --quiet --locked --workspace --all-features --no-deps --lib --examples
     cargo test --locked --workspace --all-features --doc
 }

@@ -44,8 +44,13 @@ lower_priority() {
 
 has_kvm() { "$fleetbox" doctor -o json | tr -d ' \n' | grep '"name":"kvm","verdict":"good"' >/dev/null; }
 
+# rustc's allocator is jemalloc, which this lets use transparent huge pages. That saves the most on a host that is a VM.
+with_huge_pages() {
+    if is_mac; then "$@"; else MALLOC_CONF=thp:always,metadata_thp:always "$@"; fi
+}
+
 # Without the tests, cargo would compile the library with other features.
-build_everything() { cargo build --locked "${crates[@]}" --all-targets; }
+build_everything() { with_huge_pages cargo build --locked "${crates[@]}" --all-targets; }
 
 build() {
     local selection=("${crates[@]}")

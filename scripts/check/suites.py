@@ -89,7 +89,7 @@ SCRIPTS = Script(
 # Steps start in this order, as soon as their prerequisites are there.
 SUITES = [
     Suite("lints", "lints, docs, the releases' API", part="lints", minutes=10, in_ci=True, steps=[
-        Script("rust", "check_code; check_documentation", uses_spare_time=True),
+        Script("rust", "with_huge_pages check_code; with_huge_pages check_documentation", uses_spare_time=True),
         # It runs programs that have timeouts. Beside `rust`, it would only wait for the lock on the build directory.
         Script("releases", '"$xtask" releases check', after=["rust"]),
         TERMS,

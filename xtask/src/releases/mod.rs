@@ -145,7 +145,7 @@ fn list_todays_api(root: &Path) -> Outcome<BTreeSet<String>> {
 
     // The lints use the same packages and features, so no dependency is compiled again.
     let mut cargo_doc = process::cargo(root);
-    cargo_doc.args(["doc", "--workspace", "--all-features", "--lib"]);
+    cargo_doc.args(["doc", "--workspace", "--all-features", "--lib", "--examples"]);
     rustdoc::list_api(&mut cargo_doc, target_dir)
 }
 
