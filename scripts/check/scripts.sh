@@ -4,9 +4,12 @@
 # run_pytest ARGUMENT...
 run_pytest() { with_command with_plugin python3 -B -m pytest -q -p no:cacheprovider --junit-xml "$junit" "$@"; }
 
-test_team() {
-    get_coverage || left_out coverage 'cargo-llvm-cov is not installed'
-    FLEETBOX_REQUIRE=qemu with_command examples/team/test debian_12
+test_team() { FLEETBOX_REQUIRE=qemu with_command examples/team/test debian_12; }
+
+# The example measures its coverage if it finds cargo-llvm-cov.
+test_team_with_coverage() {
+    get_coverage
+    test_team
 }
 
 test_containers_in_pytest() {

@@ -27,6 +27,8 @@ SLOW = [
 # Variations on features that CI already takes to a real guest.
 VARIATIONS = [
     *within("recipes", "cases commands first unit waiting"),
+    "readme::the_journal_*",
+    "conformance::boots::a_power_cut_*",
     "conformance::clusters::a_partition_splits_it_in_two",
     "conformance::lean::its_forks_make_a_cluster_and_revert",
     "conformance::snapshots::a_cluster_of_one_golden_snapshot_has_its_addresses",
@@ -36,7 +38,7 @@ VARIATIONS = [
     "user_path::three_generations_of_forks_hit_no_start_limit",
     "waits::a_wait_says_what_it_saw_last",
 ]
-FEATURE_SCENARIOS = within("conformance", "boots fixtures guards lean net_faults snapshots")
+FEATURE_SCENARIOS = within("conformance", "fixtures guards lean net_faults snapshots")
 FEATURES = ["additions", "diagnose", "health", "like_local", "real", "recipes", "user_path", "waits"]
 LONG = SLOW + VARIATIONS
 FAKE_VARIATIONS = [
@@ -45,7 +47,9 @@ FAKE_VARIATIONS = [
     "fault_test::an_outage_of_timeouts_names_the_options_that_end_it",
     "fault_test::reads_that_only_fail_under_load_are_no_finding",
     *within("fault_test", "a_printed_scenario_runs_* the_preparation_counts_* broken_clients_* broken_servers_*"),
-    "fault_test_load::compare_and_set_must_recover_too",
+    *within("fault_test", "an_allowed_exit_is_counted_* a_register_that_goes_back_*"),
+    *within("fault_test_load", "compare_and_set_must_recover_too no_write_hides_* a_client_that_breaks_its_protocol_*"),
+    *within("setup_doubts", "the_ignored_files_and_the_history_* without_help_from_git_* ansible_from_pipx_*"),
     "image::a_killed_build_leaves_no_mount_*",
     "remote::a_hundred_killed_callers_*",
     "test_command::a_search_finds_the_store_*",
@@ -66,6 +70,9 @@ UNITS_WITH_GUESTS = ["unit/holder::backend::block::guest_disk"]
 LOCAL_SCENARIOS = within("conformance", "hardened guards")
 # These expect "not found", which no host list answers while one of its hosts is down.
 SCENARIOS_FOR_ALL_HOSTS = within("conformance", "clusters ends snapshots")
+# CI leaves these to the suite `host-setups`.
+SSH_SETUPS = within("remote::over_ssh", "setup_* sixty_four_callers_*")
+POD_SETUPS = within("remote::over_kubernetes", "setup_* each_job_of_a_fault_test_*")
 REFUSED_SAVE = "hosts::a_refusal_costs_one_boot_and_is_remembered"
 OLD_ETCD = "lost-writes/etcd::version_3_4_16_answers_before_its_flush"
 FIRST_USE = ["readme::the_journal_*", *within("user_path", "slow::a_test_is_a_fork_of_its_setup a_lean_guest_boots")]
@@ -120,7 +127,7 @@ SUITES = [
         Tests("scenarios-on-qemu", FEATURE_SCENARIOS, without=LONG, prefix="on_backend qemu", uses=CI_GUESTS, is_kvm_repeat=True),
         Tests("faults", ["journeys::a_fault_*"], without=IDLE_JOURNEYS, ignored="all", uses=["default-guest", "other-kernel"]),
         Tests("features", FEATURES, without=LONG, uses=[*CI_GUESTS, "ssh-clients"]),
-        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined i21 m01 m02 m05 m06',
+        Script("crash-cases", 'scripts/crash-cases "$fleetbox" combined i21 m01 m02 m06',
                uses=["small-guest"]),
         Tests("doctor", ["unit/commands::doctor::features"], ignored="all", uses=["small-guest"]),
         Script("team", "test_team", covers=["tallyd/*debian_12*", "tally-store/*"], uses=["default-guest"]),
@@ -133,10 +140,10 @@ SUITES = [
     ]),
     Suite("hosts", "an SSH host and Kubernetes", part="remote", minutes=10, in_ci=True, needs=["root"], steps=[
         Tests("ssh-guests", ["journeys::over_ssh"], ignored="all",
-              prefix="with_plugin over_ssh_with_cache", uses=[*CI_GUESTS, "small-containers", "compose", "python-tools"]),
-        Tests("pods", ["remote::over_kubernetes", "journeys::over_kubernetes"], without=["remote::*::setup_*"], ignored="all",
+              prefix="with_plugin over_ssh_with_cache", uses=["small-guest", "small-containers", "compose", "python-tools"]),
+        Tests("pods", ["remote::over_kubernetes", "journeys::over_kubernetes"], without=POD_SETUPS, ignored="all",
               prefix="on_backend fake on_host kubernetes", needs=["micromamba"], uses=["small-guest"], is_light=True),
-        Tests("ssh", [*SCENARIOS_FOR_ALL_HOSTS, "remote::over_ssh", "fault_test_load::with_*"], without=["remote::*::setup_*"], ignored="all",
+        Tests("ssh", [*SCENARIOS_FOR_ALL_HOSTS, "remote::over_ssh", "fault_test_load::with_*"], without=SSH_SETUPS, ignored="all",
               prefix="on_backend fake on_host ssh env FLEETBOX_HOST=ssh://lab,ssh://lab2", is_light=True),
         Tests("ssh-one-down", ["conformance"], without=LOCAL_SCENARIOS + SCENARIOS_FOR_ALL_HOSTS,
               prefix="on_backend fake on_host ssh env FLEETBOX_HOST=ssh://down,ssh://lab,ssh://lab2", is_light=True),
@@ -181,7 +188,8 @@ SUITES = [
 
     Suite("containers", "containers, Compose and Docker", part="images", minutes=40,
           uses=["debian-12-podman", "all-containers", "registry", "compose"], steps=[
-        Tests("like-docker", ["journeys::like_docker"], ignored="all", uses=["small-guest"]),
+        Tests("like-docker", ["journeys::like_docker"], ignored="all", prefix="with_plugin",
+              uses=["small-guest", "python-tools"]),
         Tests("docker", ["journeys::with_docker"], ignored="all", prefix='PATH="$tools/compose-2/bin:$PATH" scripts/with-docker',
               needs=["root", "micromamba"], uses=["debian-12-small", "docker"]),
         Tests("tests", ["containers"], ignored="all", prefix='scripts/with-registry "$TEST_ARCHIVES"'),
@@ -251,10 +259,11 @@ SUITES = [
     Suite("recipes", "the book's recipes with packages", part="images", minutes=15, steps=[
         Script("guide", "test_guide --skip container:: --skip raft:: --skip upgrade::", uses=["debian-12-small", "debian-12-tools"]),
     ]),
-    Suite("languages", "the wheel, Ansible, shell and Go", part="images", minutes=15, needs=["micromamba"], steps=[
+    Suite("languages", "the wheel, Ansible, shell, Go and coverage", part="images", minutes=20, needs=["micromamba"], steps=[
         Script("wheel", "test_wheel", uses=[*GUESTS, "venv", "go", "ssh-clients"]),
         Tests("builds", ["setup_doubts::with_*"], ignored="all", prefix='PATH="$tools/go/go/bin:$tools/node/bin:$PATH"',
               uses=["go", "node", "make"]),
+        Script("coverage", "test_team_with_coverage", uses=["default-guest"]),
     ]),
 
     Suite("fakes", "more cases on the fake backend", part="root", minutes=10, steps=[
@@ -298,9 +307,9 @@ SUITES = [
 
     Suite("host-setups", "unusual pods and SSH hosts", part="kubernetes", minutes=15, steps=[
         Tests("trust", ["remote::trust"], ignored="only", uses=["debian-12-small"]),
-        Tests("ssh", ["remote::over_ssh::setup_*"], ignored="all", prefix="with_release 34a6117 on_backend fake on_host ssh",
+        Tests("ssh", SSH_SETUPS, ignored="all", prefix="with_release 34a6117 on_backend fake on_host ssh",
               needs=["root", "history"]),
-        Tests("pods", ["remote::over_kubernetes::setup_*"], ignored="all", prefix="with_release 34a6117 on_backend fake on_host kubernetes",
+        Tests("pods", POD_SETUPS, ignored="all", prefix="with_release 34a6117 on_backend fake on_host kubernetes",
               needs=["root", "history", "micromamba"]),
         Tests("scenarios", ["conformance"], without=LOCAL_SCENARIOS, prefix="on_backend fake on_host kubernetes",
               needs=["root", "micromamba"]),

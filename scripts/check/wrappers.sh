@@ -24,7 +24,7 @@ on_host_after() { on_host "$1" sh -ec "$2"'; exec "$@"' sh "${@:3}"; }
 # shellcheck disable=SC2016
 over_ssh_with_cache() {
     on_host_after ssh 'mkdir -m 700 ~lab/.fleetbox
-        scripts/pack-cache "$TEST_STATE" debian-12 debian-12-small | tar -xC ~lab/.fleetbox
+        scripts/pack-cache "$TEST_STATE" debian-12-small | tar -xC ~lab/.fleetbox
         chown -R lab: ~lab/.fleetbox' "$@"
 }
 

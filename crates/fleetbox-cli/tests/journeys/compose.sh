@@ -7,6 +7,12 @@ export TOKEN=opensesame
 run_test() { python3 -m pytest -p fleetbox.plugin -p no:cacheprovider -q --rootdir . "shop_test.py::$1"; }
 golden_count() { fleetbox snapshot ls -o json | grep -c '"kind": "golden"'; }
 
+if [ "${1:-}" = networks ]; then
+    exits 0 run_test test_another_network_has_no_access
+    prints '1 passed'
+    exit
+fi
+
 restored=$(golden_count)
 exits 0 run_test test_a_partition_heals
 [ "$(golden_count)" = "$restored" ] || fail 'the cached golden snapshot was not used'

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016 source-path=SCRIPTDIR
-# One boot of a derived image with a dead package source, user data, extra disks, a TPM and live mounts.
+# One boot of a derived image with a dead package source, user data, sizes, extra devices, a fixture and live mounts.
 . "$(dirname "$0")/expect.sh"
 
 if [ $# = 0 ]; then
@@ -20,7 +20,8 @@ if [ $# = 0 ]; then
     mkdir live frozen
     echo 'from the host' >disk.raw
     truncate -s 64M disk.raw
-    exits 0 fleetbox test --image "$image" --cpus 1 --memory 512 --tpm --packages greeting \
+    exits 0 fleetbox test --image "$image" --cpus 1 --memory 512 --disk 21G --tpm --packages greeting \
+        --nic back:mtu=9000 --fixture "files:/srv/a b" \
         --user-data "$JOURNEYS/user-data.yaml" --run-once 'cp /opt/files/version /opt/seen' \
         --add-disk given:file=disk.raw --add-disk blank:128M,bus=scsi --mount live:/live --mount frozen:/frozen:ro \
         -- bash "$0" inside
@@ -42,6 +43,11 @@ guest_prints 'echo $(stat -c %U /etc/greeting) $(cat /etc/greeting)' 'alice grü
 guest_prints 'sudo head -n 1 /dev/disk/by-id/virtio-given' 'from the host'
 guest_prints 'lsblk -dnro SIZE /dev/sda' 128M
 guest_prints 'cat /sys/class/tpm/tpm0/tpm_version_major' 2
+# The kernel and the firmware keep some memory for themselves.
+guest_prints 'set -- $(grep MemTotal /proc/meminfo); echo $(nproc) $(($2 > 384 * 1024 && $2 <= 512 * 1024))' '1 1'
+guest_prints 'echo $(lsblk -dnro SIZE /dev/vda) $(df -BG --output=size /)' '21G 1G-blocks 21G'
+guest_prints 'ip -4 address | grep -A 2 "mtu 9000" | grep -c "inet "' 1
+guest_prints 'cd "/srv/a b"; ! sudo touch new 2>/dev/null && cat version' "$(cat version)"
 
 for text in first 'a longer edit'; do
     echo "$text" | tee live/in >frozen/in

@@ -58,9 +58,12 @@ END
 with_cargo() {
     write_cargo_workspace
     export "CARGO_TARGET_$(rustc -vV | sed -n 's/^host: //p' | tr a-z- A-Z_)_RUNNER=$runner --sudo"
+    # These are the variables that cargo-llvm-cov sets.
+    export RUSTFLAGS=-Cinstrument-coverage LLVM_PROFILE_FILE=${PWD%/*}/app-%p.profraw
     cargo build -q --offline --examples
     exits 0 cargo test -q --offline --test it
     prints '7 passed'
+    compgen -G '../app-guest-*.profraw' || fail 'no coverage profile came back'
     contains app/src/main.rs 'fn main'
     echo bad | tee testdata/one >app/tests/.cases/one
     exits 101 cargo test -q --offline --test it

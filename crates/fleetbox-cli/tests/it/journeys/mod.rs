@@ -351,6 +351,12 @@ mod like_docker {
 
     #[test]
     #[ignore = "./check --part containers prepares it"]
+    fn a_service_on_another_network_has_no_access() {
+        super::run_with_arguments("compose.sh", &["networks"]);
+    }
+
+    #[test]
+    #[ignore = "./check --part containers prepares it"]
     fn compose_services_see_what_they_see_under_docker() {
         super::run_journey("like-docker.sh");
     }

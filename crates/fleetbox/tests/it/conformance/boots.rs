@@ -4,12 +4,13 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use fleetbox::testing::Test;
 use fleetbox::{Backend, Cluster, Result, State, Vm};
 use tokio::net::TcpStream;
 
 use super::clusters::{forgets, greets, members_reach_each_other_by_name, reaches};
-use super::fixtures::{HostFiles, nobody_writes_to_it, word};
-use super::shapes::available;
+use super::fixtures::{HostFiles, full, nobody_writes_to_it, word};
+use super::shapes::{available, stock};
 use super::{boot_id, booted, can, has_guest, until};
 
 /// Installs a copy of the newest kernel as the default of a new menu, as an upgrade does. Leaves a line in the journal,
@@ -61,7 +62,6 @@ struct Before {
 impl Before {
     /// Writes and syncs all that must outlast the boot.
     async fn of(vm: &Vm) -> Result<Self> {
-        assert_eq!(word(vm).await?, "first");
         let mut configuration = String::new();
         if has_guest(vm).await? {
             configuration =
@@ -76,8 +76,8 @@ impl Before {
         })
     }
 
-    /// Checks identity, disk, fixtures, kernel and journal, and whether the guest was shut down.
-    async fn outlasts(&self, vm: &Vm, fixture: &str, was_polite: bool) -> Result<()> {
+    /// Checks identity, disk, kernel and journal, and whether the guest was shut down.
+    async fn outlasts(&self, vm: &Vm, was_polite: bool) -> Result<()> {
         let info = vm.info().await?;
         assert_eq!((info.state, &info.created_at), (State::Running, &self.created_at));
         assert_eq!(vm.address(), self.address);
@@ -85,36 +85,78 @@ impl Before {
         // The login itself checks that the host key is the same.
         let found = vm.ssh("hostname; cat kept /etc/machine-id").await?;
         assert_eq!(found, format!("node-2\nkept\n{}", self.machine_id));
-        assert_eq!(word(vm).await?, fixture);
         if has_guest(vm).await? {
             assert_eq!(as_root(vm, CONFIGURATION).await?, self.configuration);
             let route = vm.ssh("ip -6 route show default").await?;
             assert!(route.contains("::254 "), "the wrong gateway was repaired: {route}");
-            nobody_writes_to_it(vm).await?;
-            assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
-            let drive =
-                "systemctl show --value -p JobRunningTimeoutUSec /dev/disk/by-label/fleetbox-0";
-            assert_eq!(vm.ssh(drive).await?, "15min", "a slow udev would end the boot");
+            assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
             let arguments = vm.ssh("cat /proc/cmdline").await?;
             assert!(arguments.contains("fleetbox.mark=new"), "not the default kernel: {arguments}");
-            assert_eq!(vm.ssh("sudo journalctl -q -t boots -o cat").await?, "noted");
+            assert_eq!(vm.ssh("sudo journalctl -q --boot=-1 -t boots -o cat").await?, "noted");
             assert_eq!(vm.ssh("test -e /var/lib/polite").await.is_ok(), was_polite);
         }
         Ok(())
     }
 }
 
+/// Checks that a VM of [`on_pair`] has mounted its fixtures again, with this word in them.
+async fn has_its_fixtures(vm: &Vm, expected_word: &str) -> Result<()> {
+    assert_eq!(word(vm).await?, expected_word);
+    if has_guest(vm).await? {
+        nobody_writes_to_it(vm).await?;
+        assert_eq!(vm.ssh("grep -c ^LABEL=fleetbox /etc/fstab").await?, "5");
+        let drive = "systemctl show --value -p JobRunningTimeoutUSec /dev/disk/by-label/fleetbox-0";
+        assert_eq!(vm.ssh(drive).await?, "15min", "a slow udev would end the boot");
+    }
+    Ok(())
+}
+
 async fn as_root(vm: &Vm, script: &str) -> Result<String> {
     Ok(vm.command("sh").args(["-c", script]).sudo().run().await?.stdout_text())
 }
 
-/// Runs a scenario with two VMs that stay when they stop.
+/// Runs a scenario with two VMs that have fixtures, and that stay when they stop.
 fn on_pair(name: &str, body: impl AsyncFnOnce(&Cluster, &HostFiles) -> Result<()>) -> Result<()> {
     let files = HostFiles::new();
     let is_durable = name == "power_cut" && available().disk_loss;
-    let test = files.test(&format!("boots::{name}")).vms(2);
-    test.vm(move |vm| vm.ephemeral(false).durable(is_durable))
-        .run(async |nodes: Cluster| body(&nodes, &files).await)
+    let test = files.test(&format!("boots::{name}"), full).vms(2);
+    test.vm(move |vm| vm.ephemeral(false).durable(is_durable)).run(async |nodes: Cluster| {
+        assert_eq!(word(&nodes[1]).await?, "first");
+        body(&nodes, &files).await
+    })
+}
+
+/// Reboots the second member.
+async fn reboots(nodes: &Cluster) -> Result<()> {
+    let vm = &nodes[1];
+    let before = Before::of(vm).await?;
+    let holder = vm.info().await?.holder_pid;
+    let console = vm.console_log().await?;
+    if has_guest(vm).await? {
+        // Ubuntu's console is as quiet.
+        vm.ssh("sudo dmesg --console-level 4").await?;
+    }
+    vm.ssh("echo unsynced > unsynced").await?;
+    let (sender, events) = std::sync::mpsc::channel();
+    vm.on_progress(move |event| drop(sender.send(format!("{event:?}"))));
+    vm.reboot().await?;
+    let events: String = events.try_iter().collect();
+    assert!(
+        events.ends_with("Ready") && (events.contains("CloudInit") || !has_guest(vm).await?),
+        "{events}"
+    );
+    assert!(vm.console_log().await?.starts_with(&console), "the reboot has erased the console");
+    assert_eq!(vm.info().await?.holder_pid, holder);
+    assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");
+    before.outlasts(vm, true).await?;
+    greets(&nodes[0], &["node-2"]).await
+}
+
+/// This does all that the README's example does, on forks of the same golden snapshot.
+#[test]
+fn a_reboot_keeps_all_and_the_console() -> Result<()> {
+    let test = Test::new("conformance::boots::reboot").vms(2).vm(stock);
+    test.run(async |nodes: Cluster| reboots(&nodes).await)
 }
 
 #[test]
@@ -137,7 +179,8 @@ fn a_power_cut_takes_one_alone_and_keeps_only_what_was_synced() -> Result<()> {
         forgets(first, "node-2").await?;
 
         let back = nodes.add("node-2").await?;
-        before.outlasts(&back, "first", false).await?;
+        before.outlasts(&back, false).await?;
+        has_its_fixtures(&back, "first").await?;
         if can(vm).await?.disk_loss {
             assert_eq!(back.ssh("cat lost || true").await?, "", "a write survived without a flush");
         }
@@ -149,35 +192,11 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_reboot_keeps_all_and_the_console() -> Result<()> {
-        on_pair("reboot", async |nodes, files| {
-            let vm = &nodes[1];
-            let before = Before::of(vm).await?;
-            let holder = vm.info().await?.holder_pid;
-            let console = vm.console_log().await?;
-            if has_guest(vm).await? {
-                // Ubuntu's console is as quiet.
-                vm.ssh("sudo dmesg --console-level 4").await?;
-            }
-            vm.ssh("echo unsynced > unsynced").await?;
+    fn a_reboot_keeps_the_fixtures() -> Result<()> {
+        on_pair("reboot_with_fixtures", async |nodes, files| {
             files.say("second");
-            let (sender, events) = std::sync::mpsc::channel();
-            vm.on_progress(move |event| drop(sender.send(format!("{event:?}"))));
-            vm.reboot().await?;
-            let events: String = events.try_iter().collect();
-            assert!(
-                events.ends_with("Ready")
-                    && (events.contains("CloudInit") || !has_guest(vm).await?),
-                "{events}"
-            );
-            assert!(
-                vm.console_log().await?.starts_with(&console),
-                "the reboot has erased the console"
-            );
-            assert_eq!(vm.info().await?.holder_pid, holder);
-            assert_eq!(vm.ssh("cat unsynced").await?, "unsynced");
-            before.outlasts(vm, "first", true).await?;
-            greets(&nodes[0], &["node-2"]).await
+            reboots(nodes).await?;
+            has_its_fixtures(&nodes[1], "first").await
         })
     }
 
@@ -229,7 +248,8 @@ mod slow {
             let is_vz = again.info().await?.backend == Backend::Vz;
             let early = if is_vz { "Cloud-init" } else { "Linux version" };
             assert!(String::from_utf8_lossy(&again.console_log().await?).contains(early));
-            before.outlasts(&again, "second", true).await?;
+            before.outlasts(&again, true).await?;
+            has_its_fixtures(&again, "second").await?;
             again.destroy().await
         })
     }

@@ -10,7 +10,7 @@ use fleetbox::testing::Test;
 use fleetbox::{Fixture, Nic, Result, Vm, VmBuilder};
 
 use super::machine::cpus_memory_and_disk_are_as_asked;
-use super::shapes::{BACK, BACK_MTU, SMALL_IMAGE};
+use super::shapes::{BACK, BACK_MTU, SMALL_IMAGE, lean};
 use super::{boot_id, booted, has_guest};
 use crate::shared::Scenarios;
 use crate::unique;
@@ -81,23 +81,30 @@ impl HostFiles {
         self.say("first");
     }
 
-    fn options(&self) -> impl FnOnce(VmBuilder) -> VmBuilder + use<> {
+    fn added_to(&self, shape: Shape) -> impl FnOnce(VmBuilder) -> VmBuilder + use<> {
         let plain = self.plain();
         let tools = self.tools();
         move |vm| {
-            let vm = vm.image(*SMALL_IMAGE).cpus(CPUS).memory_mib(MEMORY_MIB).disk_gib(DISK_GIB);
-            // Other VMs with a second NIC are lean, so `boots` uses this one to test cloud-init's network.
-            vm.nic(Nic::on(BACK).mtu(BACK_MTU))
+            shape(vm)
                 .fixture(plain, PLAIN)
                 .fixtures([Fixture::new(&tools, ODD).preserve_modes()])
                 .fixtures([HOME, INNER, LINKED].map(|at| (tools.clone(), at)))
         }
     }
 
-    /// A test whose VMs have these fixtures.
-    pub(super) fn test(&self, name: &str) -> Test {
-        Test::new(format!("conformance::{name}")).vm(self.options())
+    /// A test whose VMs have this shape and these fixtures.
+    pub(super) fn test(&self, name: &str, shape: Shape) -> Test {
+        Test::new(format!("conformance::{name}")).vm(self.added_to(shape))
     }
+}
+
+type Shape = fn(VmBuilder) -> VmBuilder;
+
+/// A system with systemd. Its golden snapshot costs a full boot, unlike that of a [`lean`] one.
+pub(super) fn full(vm: VmBuilder) -> VmBuilder {
+    let vm = vm.image(*SMALL_IMAGE).cpus(CPUS).memory_mib(MEMORY_MIB).disk_gib(DISK_GIB);
+    // `boots` uses the second NIC to test cloud-init's network.
+    vm.nic(Nic::on(BACK).mtu(BACK_MTU))
 }
 
 /// A shell command that prints two checksums of a directory: one of the names, kinds, sizes and links, one of all
@@ -146,18 +153,16 @@ async fn is_as_on_the_host(files: &HostFiles, vm: &Vm) -> Result<()> {
 #[test]
 fn on_one_fork() -> Result<()> {
     let files = HostFiles::new();
-    files.test("fixtures::on_one_fork").run(async |vm: Vm| {
+    files.test("fixtures::on_one_fork", lean).run(async |vm: Vm| {
         is_as_on_the_host(&files, &vm).await?;
-        Scenarios::on(&vm)
-            .then(cpus_memory_and_disk_are_as_asked)
-            .then(nobody_writes_to_it)
-            .run()
-            .await
+        if has_guest(&vm).await? {
+            nobody_writes_to_it(&vm).await?;
+        }
+        a_warm_start_has_new_content(&files, &vm, lean).await
     })
 }
 
 pub(super) async fn nobody_writes_to_it(vm: &Vm) -> Result<()> {
-    needs!(has_guest(vm).await?, "guest");
     let modes = "stat -c '%a %U:%G %F' . noise empty empty/7";
     let asked = "555 root:root directory\n444 root:root regular file\n\
                  555 root:root directory\n444 root:root regular file";
@@ -174,7 +179,6 @@ pub(super) async fn nobody_writes_to_it(vm: &Vm) -> Result<()> {
     }
     // The user still owns the home directory, although a fixture is mounted below it.
     vm.ssh("touch ~/mine && [ -f ~/.bashrc ]").await?;
-    assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
     Ok(())
 }
 
@@ -185,31 +189,41 @@ pub(super) async fn word(vm: &Vm) -> Result<String> {
     vm.ssh(&format!("{all} && cat {PLAIN}/word")).await
 }
 
-#[test]
-fn warm_starts_have_new_content() -> Result<()> {
-    let files = HostFiles::new();
-    files.test("fixtures::warm").run(async |first: Vm| {
-        files.say("second");
-        let second = files.options()(Vm::builder(unique("warm"))).warm(true);
-        let second = second.ephemeral(true).start().await?;
-        assert!(!booted(&second), "a machine booted because a fixture's content changed");
-        if has_guest(&first).await? {
-            let boots = (boot_id(&first).await?, boot_id(&second).await?);
-            assert_eq!(boots.0, boots.1, "a fixture's content made another golden machine");
-        }
-        assert_eq!(word(&second).await?, "second");
-        assert_eq!(word(&first).await?, "first", "the fixture of a running machine changed");
-        second.destroy().await
-    })
+async fn a_warm_start_has_new_content(files: &HostFiles, first: &Vm, shape: Shape) -> Result<()> {
+    files.say("second");
+    let second = files.added_to(shape)(Vm::builder(unique("warm"))).warm(true);
+    let second = second.ephemeral(true).start().await?;
+    assert!(!booted(&second), "a machine booted because a fixture's content changed");
+    if has_guest(first).await? {
+        let boots = (boot_id(first).await?, boot_id(&second).await?);
+        assert_eq!(boots.0, boots.1, "a fixture's content made another golden machine");
+    }
+    assert_eq!(word(&second).await?, "second");
+    assert_eq!(word(first).await?, "first", "the fixture of a running machine changed");
+    second.destroy().await
 }
 
 mod slow {
     use super::*;
 
     #[test]
+    fn on_one_fork_with_systemd() -> Result<()> {
+        let files = HostFiles::new();
+        files.test("fixtures::with_systemd", full).run(async |vm: Vm| {
+            is_as_on_the_host(&files, &vm).await?;
+            if has_guest(&vm).await? {
+                nobody_writes_to_it(&vm).await?;
+                assert_eq!(vm.ssh("systemctl is-system-running --wait").await?, "running");
+            }
+            a_warm_start_has_new_content(&files, &vm, full).await?;
+            Scenarios::on(&vm).then(cpus_memory_and_disk_are_as_asked).run().await
+        })
+    }
+
+    #[test]
     fn a_snapshot_has_its_own() -> Result<()> {
         let files = HostFiles::new();
-        files.test("fixtures::saved").run(async |vm: Vm| {
+        files.test("fixtures::saved", full).run(async |vm: Vm| {
             let saved = vm.snapshot(&unique("snap")).await?;
             files.say("second");
             let fork = saved.fork(unique("fork"))?.ephemeral(true).start().await?;
