@@ -75,7 +75,8 @@ async fn two_of_one_golden_snapshot_are_two(first: Vm) -> Result<()> {
 /// comes later than that, and starting the manager again costs more than everything else. So a session from before the
 /// save must last until the helper has done its work, which includes the restart of journald.
 async fn a_saved_session_outlasts_the_helpers_work(first: &Vm, second: &Vm) -> Result<()> {
-    let entries = "sudo journalctl -q -o short-monotonic --no-hostname _PID=1";
+    // While journald is down, systemd logs through the kernel, and those entries have no `_PID`.
+    let entries = "sudo journalctl -q -o short-monotonic --no-hostname -t systemd";
     let (one, other) = tokio::try_join!(first.ssh(entries), second.ssh(entries))?;
     // The entries that both forks have are those from before the save.
     let saved = one.lines().zip(other.lines()).take_while(|(one, other)| one == other);
