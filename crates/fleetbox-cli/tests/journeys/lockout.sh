@@ -197,9 +197,10 @@ crash_test() {
     exits 0 crash_test_with 'sync f'
 }
 
-# fault_test_with BUG
+# fault_test_with BUG: a plain blackout may come after the kernel has written back every acknowledged write, as writes are
+# rare on an overloaded host. So the cut is aimed at one.
 fault_test_with() {
-    fleetbox fault test --via agent --lean --durable --cpus 1 --memory 256 --scenarios blackout --max-plans 0 \
+    fleetbox fault test --via agent --lean --durable --cpus 1 --memory 256 --scenarios cut-after-ack --max-plans 0 \
         --shrink-runs 0 --repeats 0 --interval 300ms --recovery-timeout 2m \
         --setup 'for vm in $FLEETBOX_VMS; do
             fleetbox cp kv $vm:; fleetbox exec -u root $vm -- rm -r /etc/sudoers /home/fleetbox/.ssh
